@@ -3,7 +3,9 @@
 
 use crate::net::vip_health_checks::{answering_node, ask_once, dnsmasq};
 use lab::net::VIP4;
-use lab::{Cluster, CommandOutput, Host, Lab, Process, secs, wait_until, with_margin};
+use lab::{
+    Cluster, CommandOutput, Host, Lab, Node, NodeConfig, Process, secs, wait_until, with_margin,
+};
 use nix::sys::signal::Signal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, UdpSocket};
@@ -144,4 +146,27 @@ fn sessions_survive_a_move_of_their_address() {
     }
     cluster.nodes[holder].signal(Signal::SIGKILL);
     clients.iter_mut().for_each(Client::greet);
+}
+
+#[test]
+#[needs(Namespaces)]
+fn status_is_degraded_while_full_backends_make_it_drop_datagrams() {
+    let lab = Lab::new();
+    let [host, server, clients] = ["n1", "server", "client"].map(|name| lab.host(name));
+    session_server(&server);
+    let mut config = NodeConfig::single(&host);
+    let backend = format!("{{address: {}, maxConnections: 1}}", server.ip4());
+    config.balancers.push(format!("{{listen: vip:{PORT}/udp, backends: [{backend}]}}"));
+    let node = Node::start(&host, &config);
+    wait_until("it has the VIP", secs(20), || node.has_vip());
+
+    Client::new(&clients, 1).greet();
+    node.wait_healthy();
+
+    Client::new(&clients, 2).socket.send(&[2, 0]).expect("a route");
+    node.wait_status_says("are full, so new clients get no answer");
+    assert!(node.status_text().1.contains("Degraded"));
+
+    node.reload_with(|file| file.replace("maxConnections: 1", "maxConnections: 2")).expect("valid");
+    node.wait_healthy();
 }
