@@ -3,6 +3,7 @@
 use super::rig::*;
 use super::slow_transfer::*;
 use kube_vip_balancer::BackendHealth;
+use kube_vip_sys::epoll::MAX_EVENTS_PER_WAIT;
 use kube_vip_sys::{reactor, tcp};
 use std::io::{ErrorKind, Read, Write};
 use std::time::Duration;
@@ -34,11 +35,15 @@ fn a_finished_upload_arrives_whole() {
 #[needs(Namespaces)]
 fn a_fin_counts_before_the_forwarder_has_seen_its_event() {
     set_buffer_sizes();
-    let mut transfer = connect(Direction::Upload, |_| {});
+    let other_balancers = vec![balancer(0, false, &[unused_address()]); 2 * MAX_EVENTS_PER_WAIT];
+    let mut transfer =
+        connect(Direction::Upload, |options| options.config.balancers.extend(other_balancers));
     greet(&mut transfer);
     let Transfer { rig, mut sender, mut reader, .. } = transfer;
 
+    // The events of other clients come first.
     let stopped = rig.stop();
+    let _others: Vec<_> = rig.ports[1..].iter().map(|&port| connect_to(VIP, port)).collect();
     send(&mut sender, FITS_SEND_QUEUE);
     send_fin(&sender);
     let lost = rig.control.stop_serving(VIP);
@@ -191,6 +196,29 @@ fn a_download_that_is_on_its_way_ends_with_a_reset() {
         rig.hold(false);
         assert_eq!(read_out(&mut reader).1, Err(ErrorKind::ConnectionReset));
     }
+}
+
+/// The client's socket stays open for its upload, and the end of the download is dropped.
+#[test]
+#[needs(Namespaces)]
+fn a_cut_download_gets_no_fin_while_the_upload_is_delivered() {
+    set_buffer_sizes();
+    lab::sh("echo '4096 8192 8192' > /proc/sys/net/ipv4/tcp_wmem");
+    let Transfer { rig, sender: mut client, reader: mut server, .. } =
+        connect(Direction::Upload, |_| {});
+    send(&mut client, FITS_SEND_QUEUE);
+
+    // The forwarder reads the download and its FIN at once, but can't send all of it.
+    let stopped = rig.stop();
+    send(&mut server, 60_000);
+    send_fin(&server);
+    drop(stopped);
+    rig.until("it is read", |status| status.bytes_out == 60_000);
+
+    rig.hold(false);
+    wait_for_turn(&rig);
+    wait_for_peer_state(&client, "established");
+    assert_receives(&mut server, FITS_SEND_QUEUE, Err(ErrorKind::ConnectionReset));
 }
 
 /// Like print jobs behind `maxConnections: 1`.

@@ -103,6 +103,25 @@ fn the_kernel_delivers_a_whole_upload_after_the_exit_unless_it_must_be_fenced() 
     }
 }
 
+/// While the upload was cut, its socket was set to reset at the exit.
+#[test]
+#[needs(Namespaces)]
+fn the_kernel_delivers_an_upload_that_has_become_whole_after_a_move() {
+    set_buffer_sizes();
+    let Transfer { rig, mut sender, mut reader, .. } = connect(Direction::Upload, |_| {});
+    send(&mut sender, EXCEEDS_SEND_QUEUE);
+    send_fin(&sender);
+    rig.hold(false);
+    lab::never_within("a reset", Duration::from_secs(3), || {
+        (rig.counters().open == 0).then_some(())
+    });
+
+    let read = pattern().check(&mut reader, 0, EXCEEDS_SEND_QUEUE - FITS_SEND_QUEUE);
+    wait_for_peer_state(&reader, "fin-wait-1");
+    drop(rig);
+    assert_eq!(pattern().check(&mut reader, read, u64::MAX), EXCEEDS_SEND_QUEUE);
+}
+
 /// The client is at a node address, which stays.
 #[test]
 #[needs(Namespaces)]

@@ -371,21 +371,24 @@ fn a_burst_from_a_backend_arrives() {
 /// Datagrams that wait for ARP count against the send buffer that all clients share.
 #[test]
 #[needs(Namespaces)]
-fn a_vanished_client_does_not_stop_the_answers_to_others() {
+fn two_vanished_clients_do_not_stop_the_answers_to_others() {
     let lab = lab::Lab::new();
-    let (node, gone) = (lab.host("n1"), lab.host("gone"));
+    let [node, gone @ ..] = ["n1", "gone1", "gone2"].map(|name| lab.host(name));
     node.join_namespace();
     node.sh("sysctl -qw net.ipv4.neigh.eth0.mcast_solicit=1000"); // ARP doesn't give up
 
     let server = UdpSocket::bind("127.0.0.1:0").expect("bind");
     let rig = Rig::with(spec(vec![udp(BindAddress::All, &[server.local_addr().expect("bound")])]));
-    let viewer = gone.enter(|| UdpSocket::bind((gone.ip4(), 0)).expect("bind"));
-    viewer.send_to(b"play", (node.ip4(), rig.ports[0])).expect("send");
-    let (_, session) = server.recv_from(&mut [0; 4]).expect("the request");
+    let sessions = gone.map(|host| {
+        let viewer = host.enter(|| UdpSocket::bind((host.ip4(), 0)).expect("bind"));
+        viewer.send_to(b"play", (node.ip4(), rig.ports[0])).expect("send");
+        let (_, session) = server.recv_from(&mut [0; 4]).expect("the request");
+        host.sh("ip addr flush dev eth0");
+        session
+    });
 
-    gone.sh("ip addr flush dev eth0");
     node.sh("ip neigh flush dev eth0");
-    for sent in 1..=300 {
+    for (sent, session) in (1..=400).zip(sessions.iter().cycle()) {
         server.send_to(&[0; 1200], session).expect("send");
         rig.until("it is forwarded", |status| status.bytes_out == sent * 1200);
     }

@@ -136,10 +136,12 @@ fn both_ends_are_reset_if_the_kernel_cannot_close_connections() {
 fn a_client_that_has_its_whole_download_is_not_reset() {
     let lab = Lab::new();
     let (host, client) = (lab.host("n1"), lab.host("client"));
-    host.sh(&format!("ip addr add {VIP4}/32 dev eth0"));
+    host.sh(&format!("ip addr add {VIP4}/32 dev eth0; ip addr add {VIP6}/128 dev eth0 nodad"));
 
-    for (port, method) in (PORT..).zip([ClosingMethod::Destroy, ClosingMethod::Reset]) {
-        let address = SocketAddr::from((VIP4, port));
+    let methods = [ClosingMethod::Destroy, ClosingMethod::Reset];
+    let ways = [VIP4.into(), VIP6.into()].map(|vip| methods.map(|method| (vip, method)));
+    for (port, &(vip, method)) in (PORT..).zip(ways.as_flattened()) {
+        let address = SocketAddr::new(vip, port);
         let listener = host.enter(|| TcpListener::bind(address).expect("a free port"));
         let open = NewsConnection::open_through(&listener, &client, address);
         let NewsConnection { server, client: finished, .. } =
@@ -153,7 +155,7 @@ fn a_client_that_has_its_whole_download_is_not_reset() {
             let mut nft = Nft::open();
             let mut closer = ConnectionCloser::open(Some(method), &mut nft).expect("supported");
             let ending = EndingConnections {
-                vip: VIP4.into(),
+                vip,
                 is_present: true,
                 redirected_to: None,
                 lasting_ports: Vec::new(),
@@ -162,7 +164,7 @@ fn a_client_that_has_its_whole_download_is_not_reset() {
         });
 
         open.wait_end();
-        assert!(!tcp::is_closed(&finished), "{method:?}");
+        assert!(!tcp::is_closed(&finished), "{vip}, {method:?}");
     }
 }
 
