@@ -40,14 +40,17 @@ impl ForwardingEngine {
     /// [Abandons](CONN_ABANDONED) all clients. A listening socket is closed as soon as no client
     /// waits there, because a waiting client may have finished its upload.
     fn abandon_all_clients(&mut self) {
-        self.stopped = true;
         for socket_index in 0..self.sockets.len() {
-            let has_clients =
-                self.sockets[socket_index].as_ref().is_some_and(ListenSocket::has_clients);
-            if !has_clients {
+            let is_served = self.is_served(socket_index);
+            let Some(socket) = &mut self.sockets[socket_index] else { continue };
+            if is_served {
+                socket.abandon_clients();
+            }
+            if !socket.has_abandoned_clients {
                 self.close_socket(socket_index);
             }
         }
+        self.stopped = true;
 
         for key in self.flag_connections(CONN_ABANDONED, &|_| true) {
             self.enqueue_connection(key);

@@ -225,9 +225,10 @@ pub fn wait_readable(fds: &[BorrowedFd<'_>]) -> io::Result<Vec<bool>> {
     Ok(polled.iter().map(|entry| entry.revents != 0).collect())
 }
 
-/// Returns what epoll would report now about the end of a connection. The event's token is 0.
-pub fn peek_at_end(fd: BorrowedFd<'_>) -> io::Result<ReadyEvent> {
-    let mut polled = [libc::pollfd { fd: fd.as_raw_fd(), events: libc::POLLRDHUP, revents: 0 }];
+/// Returns what epoll would report now about reading from a socket. The event's token is 0.
+pub fn peek_event(fd: BorrowedFd<'_>) -> io::Result<ReadyEvent> {
+    let events = libc::POLLIN | libc::POLLRDHUP;
+    let mut polled = [libc::pollfd { fd: fd.as_raw_fd(), events, revents: 0 }];
     poll(&mut polled, 0)?;
 
     // poll(2) and epoll have the same bits.
