@@ -58,24 +58,29 @@ fn a_stop_does_not_wait_for_a_dead_backend() {
     wait_for_end(&begin_stop(&rig));
 }
 
-/// Like print jobs behind `maxConnections: 1`.
+/// Like print jobs behind `maxConnections: 1`, of which the first is cut and never taken.
 #[test]
 #[needs(Namespaces, NoEmulator)]
 fn a_stop_delivers_the_uploads_that_wait_and_then_closes_its_port() {
     set_buffer_sizes();
-    let (address, taken) = manual_backend();
+    let (address, listener) = reserved_address();
+    listener.set_recv_buffer_size(READER_BUFFER_BYTES).expect("option");
+    listener.set_read_timeout(Some(LONG)).expect("option");
+    listener.listen(1).expect("listen");
+    let accept = || with_timeouts(listener.accept().expect("the forwarder connects").0.into());
+
     let mut config = balancer(0, false, &[address]);
     config.backends[0].max_connections = Some(1);
     let rig = Rig::with(spec(vec![config]));
-    let _first = (rig.connect(), taken.recv_timeout(LONG).expect("connected"));
+    let (mut first, _stuck) = (rig.connect(), accept());
+    send(&mut first, FITS_SEND_QUEUE);
 
     let mut waiting = rig.connect();
     send(&mut waiting, 100);
     send_fin(&waiting);
-    wait_for_turn(&rig);
 
     let stop = begin_stop(&rig);
-    assert_receives(&mut taken.recv_timeout(LONG).expect("connected"), 100, Ok(()));
+    assert_receives(&mut accept(), 100, Ok(()));
     wait_for_end(&stop);
     lab::wait_until("the port is closed", LONG, || {
         TcpStream::connect((VIP, rig.ports[0])).is_err()

@@ -29,7 +29,13 @@ impl Forwarder {
                 deadline = now() + UNFINISHED_DELIVERY_TIME;
             } else if now() >= deadline {
                 log::warn!("stopping before a backend has taken all data of an unfinished upload");
-                return;
+                if self.engine().open_connections() == 0 {
+                    return;
+                }
+
+                // A finished upload may wait for a place behind `maxConnections`.
+                self.engine().end_all_connections();
+                deadline = now() + UNFINISHED_DELIVERY_TIME;
             }
             sleep(DELIVERY_POLL_INTERVAL).await;
         }
@@ -73,7 +79,10 @@ impl ForwardingEngine {
         for socket_index in 0..self.sockets.len() {
             self.close_socket(socket_index);
         }
+        self.end_all_connections();
+    }
 
+    fn end_all_connections(&mut self) {
         for key in self.flag_connections(CONN_MUST_RESET, &|_| true) {
             self.end_for_exit(key);
         }
