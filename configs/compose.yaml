@@ -22,8 +22,8 @@ services:
     # SYS_NICE and IPC_LOCK: real-time priority and locked memory, for heartbeats on a busy machine.
     # KILL: pass signals on to the daemon. The last four are dropped when the daemon has become its user.
     cap_add: [NET_ADMIN, NET_RAW, NET_BIND_SERVICE, SYS_NICE, IPC_LOCK, KILL, SETUID, SETGID, CHOWN, DAC_OVERRIDE]
-    # Enough time to hand the VIP over.
-    stop_grace_period: 15s
+    # Enough time to hand the VIP over, and for `drainTimeout`.
+    stop_grace_period: 45s
     # Mount the whole configuration directory, because editors replace the file in it. The other two
     # contain the node's state: without them, a new container waits before it votes.
     volumes: ["/etc/kube-vip:/etc/kube-vip:ro", "state:/var/lib/kube-vip", "run:/run/kube-vip"]
