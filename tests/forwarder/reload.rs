@@ -110,6 +110,30 @@ fn a_port_that_only_changes_its_address_needs_a_restart() {
 }
 
 #[test]
+fn the_wildcard_of_ipv4_gets_a_socket_of_ipv4() {
+    let only_ipv4 =
+        BalancerConfig { bind: BindAddress::AllIpv4, ..balancer(0, false, &[backend(echo)]) };
+    let rig = Rig::with(spec(vec![only_ipv4]));
+    let port = rig.ports[0];
+
+    echoes(&mut rig.connect());
+    assert_eq!(rig.ask(counters)[0].listen, format!("0.0.0.0:{port}"));
+}
+
+#[test]
+fn a_reload_does_not_pretend_to_close_a_port_to_ipv6() {
+    let both = balancer(free_port(), false, &[backend(echo)]);
+    let only_ipv4 = BalancerConfig { bind: BindAddress::AllIpv4, ..both.clone() };
+    let rig = Rig::with(spec(vec![both]));
+
+    let result = rig.ask(move |c| apply(c, vec![only_ipv4]).map_err(|e| e.to_string()));
+
+    let problem = result.expect_err("the old socket has the port");
+    assert!(problem.contains("can't change while running"), "{problem}");
+    echoes(&mut rig.connect());
+}
+
+#[test]
 fn connections_of_a_removed_balancer_continue() {
     let rig = Rig::new(&[backend(echo)]);
     let mut old = rig.connect();
