@@ -324,6 +324,46 @@ fn an_address_of_another_network_only_counts_if_it_was_there_before_the_vip() {
     wait_until("the node has given up", PATIENCE, || !node.held());
 }
 
+/// The default route leaves with the interface's own address, and the VIP doesn't bring it back.
+#[test]
+#[needs(Namespaces)]
+fn a_vip_with_a_prefix_leaves_with_the_own_address_in_its_network() {
+    let host = Lab::new().host("n1");
+    host.sh("ip link add wan up type veth peer modem; ip link set modem up");
+    host.sh("ip address add 203.0.113.2/24 dev wan");
+    let mut config = NodeConfig::single(&host);
+    config.vips = vec!["{address: 203.0.113.10/24, interface: wan}".to_owned()];
+    let node = Node::start(&host, &config);
+    wait_until("the node holds the VIP", PATIENCE, || node.held());
+
+    host.sh("ip address delete 203.0.113.2/24 dev wan");
+    wait_until("the node has given up", PATIENCE, || {
+        let obstacle = node.obstacle().map(|cause| cause.obstacle);
+        obstacle == Some(Obstacle::NoAddress) && !node.held()
+    });
+
+    host.sh("ip address add 203.0.113.2/24 dev wan");
+    wait_until("the VIP returns", PATIENCE, || node.held());
+}
+
+/// A router advertisement brings the route before the machine's own address can be used.
+#[test]
+#[needs(Namespaces)]
+fn an_ipv6_vip_with_a_prefix_leaves_the_lifetime_of_another_route_alone() {
+    let host = Lab::new().host("n1");
+    host.sh("ip route add fd00:77::/64 dev eth0 proto ra metric 256 expires 9000");
+    let mut config = NodeConfig::single(&host);
+    config.vips = vec!["{address: 'fd00:77::10/64', interface: eth0}".to_owned()];
+    let node = Node::start(&host, &config);
+    wait_until("the node holds the VIP", PATIENCE, || node.held());
+
+    let route = host.sh("ip -6 route show fd00:77::/64 proto ra");
+    let expiry = route.split_whitespace().find_map(|word| word.strip_suffix("sec"));
+    let seconds_left: u32 = expiry.and_then(|seconds| seconds.parse().ok()).unwrap_or(0);
+    assert!(seconds_left > 1000, "{route}");
+    assert_ne!(host.sh("ip -6 route show fd00:77::/64 proto kernel").trim(), "");
+}
+
 #[test]
 #[needs(Namespaces)]
 fn a_hook_may_add_a_second_address_in_the_network_of_the_vip() {
