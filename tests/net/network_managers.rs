@@ -346,6 +346,30 @@ fn a_vip_with_a_prefix_leaves_with_the_own_address_in_its_network() {
     wait_until("the VIP returns", PATIENCE, || node.held());
 }
 
+/// After a power cut, the nodes may be up before their DHCP server.
+#[test]
+#[needs(Namespaces)]
+fn a_vip_with_a_prefix_leaves_with_a_lease_that_came_after_it() {
+    let host = Lab::new().host("n1");
+    host.sh("ip link add wan up type veth peer modem; ip link set modem up");
+    let mut config = NodeConfig::single(&host);
+    config.vips = vec!["{address: 203.0.113.10/24, interface: wan}".to_owned()];
+    let node = Node::start(&host, &config);
+    wait_until("the node holds the VIP", PATIENCE, || node.held());
+
+    host.sh("ip address add 203.0.113.2/24 dev wan valid_lft 3600 preferred_lft 3600");
+    wait_until("the keeper has put the VIP behind that address", PATIENCE, || {
+        let addresses = host.sh("ip -4 -o address show dev wan");
+        addresses.lines().nth(1).is_some_and(|second| second.contains("203.0.113.10"))
+    });
+
+    host.sh("ip address delete 203.0.113.2/24 dev wan");
+    wait_until("the node has given up", PATIENCE, || {
+        let obstacle = node.obstacle().map(|cause| cause.obstacle);
+        obstacle == Some(Obstacle::NoAddress) && !node.held()
+    });
+}
+
 /// A router advertisement brings the route before the machine's own address can be used.
 #[test]
 #[needs(Namespaces)]
