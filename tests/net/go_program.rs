@@ -122,6 +122,21 @@ fn services_are_on_their_own_interface_although_the_node_has_no_address_there() 
     });
 }
 
+#[test]
+#[needs(Namespaces, Kubernetes)]
+fn an_old_pod_with_the_command_start_works() {
+    let cluster = Kubernetes::start(&Lab::new(), 1);
+    let host = &cluster.hosts[0];
+
+    let mut command = kube_vip();
+    command.arg("start").env("vip_leaderelection", "true").env("vip_address", VIP4.to_string());
+    command.env("k8s_config_file", "/run/lab/super-admin.conf").env("vip_nodename", host.name());
+    let _pod = host.spawn("kube-vip", &command);
+
+    wait_until("it has the VIP", secs(60), || host.has(VIP4));
+    assert!(cluster.kubectl_ok("-n kube-system get lease plndr-cp-lock").contains("n1_"));
+}
+
 /// Returns the YAML of a Lease in the namespace `default` that the Go program has for a long time.
 fn lease(name: &str) -> String {
     format!(

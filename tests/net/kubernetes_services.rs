@@ -1,6 +1,7 @@
 //! Which addresses the Services of a real Kubernetes cluster get, and what their owners are told.
 
 use lab::kubernetes::{Kubernetes, MANIFESTS};
+use lab::net::VIP4;
 use lab::node::write_config;
 use lab::{Cluster, Host, LEASE, Lab, Node, NodeConfig, secs, wait_until};
 use nix::sys::signal::Signal;
@@ -72,6 +73,27 @@ fn services_get_addresses_and_keep_them_without_an_api_server() {
     cluster.restart_server(0);
     cluster.kubectl_ok("delete service web local");
     wait_until("the address is gone", MOVE, || !node.host.has(FIRST));
+}
+
+#[test]
+#[needs(Namespaces, Kubernetes)]
+fn an_api_server_on_another_port_is_found_and_status_says_when_it_is_gone() {
+    let cluster = Kubernetes::start(&Lab::new(), 1);
+    cluster.create(&service("web", "default", "", 80));
+    cluster.servers[0].signal(Signal::SIGKILL);
+    cluster.servers[0].wait_exit(MOVE);
+
+    let host = &cluster.hosts[0];
+    host.sh("cd /run/lab; sed -i s/:6443/:8443/ super-admin.conf");
+    let settings = "nodes: [single]\nkubeconfig: /run/lab/super-admin.conf";
+    let nodes = start_pods(&cluster, &format!("vip: {VIP4}\nservices: {FIRST}\n{settings}"));
+    wait_all_say(&nodes, &["Degraded", "can't read Services", "refused"]);
+
+    let flags = format!("--secure-port=8443\\n    - --bind-address={}", host.ip4());
+    host.sh(&format!("sed -i 's/--secure-port=6443/{flags}/' /run/lab/kube-apiserver.yaml"));
+    let _server = lab::kubernetes::serve(host);
+    wait_until("the Service has its VIP", MOVE * 2, || host.has(FIRST));
+    wait_all_say(&nodes, &["Healthy"]);
 }
 
 #[test]

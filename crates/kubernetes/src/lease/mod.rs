@@ -12,7 +12,8 @@
 //!    the VIPs are gone.
 //! 4. D is 5 s. While writes are slow it grows, up to 15 s. A write never names less than an earlier
 //!    hold still needs. Without a kernel fence a VIP may outlive its hold, so D is longer.
-//! 5. The Go program has no fence, so its record counts for D + 5 s, and its release for 1 s.
+//! 5. The Go program has no fence, so its record counts for 1.5 D + 1 s, but at least for D + 5 s.
+//!    Its release counts for 1 s.
 //! 6. After a deletion, the others wait for the longest D while the holder writes the Lease again.
 //!    Only a node that has never seen one waits just 1 s, and then probes before it adds a VIP.
 //!
