@@ -159,6 +159,31 @@ fn only_the_ports_of_a_service_answer(cluster: &Kubernetes, client: &Host) {
     wait_until("its holder is a client too", MOVE, || answer(holder, WEB, 80).is_some());
 }
 
+#[test]
+#[needs(Namespaces, Kubernetes)]
+fn a_stranger_reaches_no_node_port_at_the_vip_of_a_service() {
+    let lab = Lab::new();
+    let cluster = Kubernetes::start(&lab, 1);
+    let [client, stranger, web] = ["client", "stranger", "web"].map(|name| lab.host(name));
+    let _backend = Backend::start(&web, 8080, Kind::Name);
+    let node = &cluster.pods(SERVICES, "nodes: [single]\n")[0];
+
+    let ranges = format!("loadBalancerSourceRanges: [{}/32],", client.ip4());
+    let yaml = service("admin", &ranges, &web, None);
+    let with_ports =
+        |port: u16| yaml.replace("port: 80,", &format!("port: {port}, nodePort: 30080,"));
+    let reaches = |host: &Host, address, port| answer(host, address, port).is_some();
+
+    // With the same number, kube-proxy passes the stranger on to the NodePort.
+    for port in [80, 30080] {
+        cluster.create(&with_ports(port));
+        wait_until("the client is served", MOVE, || reaches(&client, WEB, port));
+        wait_until("the NodePort works", MOVE, || reaches(&stranger, node.host.ip4(), 30080));
+
+        assert!(!reaches(&stranger, WEB, port) && !reaches(&stranger, WEB, 30080), "{port}");
+    }
+}
+
 fn a_node_that_is_not_ready_gives_services_away(cluster: &Kubernetes, nodes: &[Node]) {
     let old = nodes.iter().position(|node| node.host.has(WEB)).expect("it has answered");
     let set_ready = |value: &str| {

@@ -385,6 +385,58 @@ fn parse_objects(yaml: &str) -> Vec<Value> {
     documents.map(|document| serde_saphyr::from_str(document).expect(document)).collect()
 }
 
+/// Starts a single node with the VIPs that it has saved, which needs no API server.
+fn start_with_saved_list(host: &Host, list: &str) -> Node {
+    lab::node::use_program_with_kubernetes();
+    let mut config = NodeConfig::single(host);
+    config.extra.push("services: 10.99.0.200-10.99.0.209\nkubeconfig: /dev/null".into());
+
+    let state_dir = format!("/var/lib/kube-vip/{}", config.id);
+    std::fs::create_dir_all(&state_dir).expect("it is the test's own");
+    std::fs::write(format!("{state_dir}/services"), list).expect("it is writable");
+    Node::start(host, &config)
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn no_port_is_closed_at_an_address_of_the_machine() {
+    let host = Lab::new().host("n1");
+    host.sh("ip link add kube-ipvs0 type veth peer name vpn");
+    for (number, interface) in [(201, "eth0"), (202, "vpn"), (203, "kube-ipvs0")] {
+        host.sh(&format!("ip address add 10.99.0.{number}/32 dev {interface}"));
+    }
+
+    let list: String = (200..=203).map(|number| format!("10.99.0.{number} fit 6:80\n")).collect();
+    let _node = start_with_saved_list(&host, &list);
+
+    let read_set = || host.sh(&format!("nft list set ip kube-vip_{VIP4}_ports vips || true"));
+    wait_until("ports are closed", MOVE, || read_set().contains(&FIRST.to_string()));
+    assert!(read_set().contains("{ 10.99.0.200, 10.99.0.203 }"), "{}", read_set());
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn status_names_the_modules_while_the_kernel_refuses_to_close_ports() {
+    let host = Lab::new().host("n1");
+
+    // Only its owner may change such a table, which ends with that process.
+    let script = format!(
+        "mkfifo /run/lab/nft; exec 3<>/run/lab/nft
+        echo 'add table ip kube-vip_{VIP4}_ports {{ flags owner; }}' >&3; exec nft -i <&3"
+    );
+    let owner = host.spawn("nft", Command::new("sh").args(["-c", &script]));
+    wait_until("the table is taken", MOVE, || host.sh("nft list tables").contains("_ports"));
+
+    let node = start_with_saved_list(&host, &format!("{FIRST} fit 6:80\n"));
+    let names_module = || node.run_command(&["status"]).stdout.contains("nft_ct");
+    wait_until("status names the module", MOVE, names_module);
+    wait_until("the node has the VIP", MOVE, || host.has(FIRST));
+    assert!(host.sh("nft list tables").contains(&format!("kube-vip_{VIP4}\n")), "no fence");
+
+    owner.signal(Signal::SIGKILL);
+    wait_until("the problem is over", MOVE, || !names_module());
+}
+
 /// The nodes start with the VIPs that they have saved, so this needs no API server. Three nodes that
 /// are both emulated and unoptimized are too slow to keep their leases with so many VIPs.
 #[test]

@@ -203,6 +203,22 @@ impl Host {
         found
     }
 
+    /// Returns true if another program has given this host the address of a VIP, on any interface.
+    /// kube-proxy's copies for IPVS don't count, because it only adds them for the VIP's sake.
+    pub(crate) fn has_as_own_address(&self, rule: OwnershipRule, situation: &Situation) -> bool {
+        const IPVS_INTERFACE: &str = "kube-ipvs0";
+
+        if situation.foreign || !situation.has_copy {
+            return situation.foreign;
+        }
+
+        let is_for_ipvs = |address: &HostAddress| {
+            self.links.get(&address.interface_index).is_some_and(|link| link.name == IPVS_INTERFACE)
+        };
+        let mut copies = self.family(rule.vip).find(rule.vip).iter();
+        copies.any(|copy| !rule.is_ours(&copy.address) && !is_for_ipvs(&copy.address))
+    }
+
     fn family(&self, like: IpAddr) -> &Addresses {
         self.addresses.of(like)
     }

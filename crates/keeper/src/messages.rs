@@ -129,6 +129,11 @@ pub enum FromKeeper {
         /// mean that this kernel has no nf_tables.
         errno: i32,
     },
+    /// State of the rules that close the other ports at the VIPs of Services. Sent after each change.
+    ServicePorts {
+        /// The OS error number if the kernel refuses the rules, otherwise 0.
+        errno: i32,
+    },
     /// The fence was renewed too late. Until now, it has blocked the VIPs of a source for this time.
     FenceWasClosed {
         /// Whose timer had ended.

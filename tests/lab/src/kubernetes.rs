@@ -265,6 +265,8 @@ fn start_proxy(host: &Host, server: Ipv4Addr) -> Process {
         format!("--master=https://{server}:6443"),
         format!("--hostname-override={}", host.name()),
     ]);
+    // As in its default mode, iptables, NodePorts answer at all addresses of the host.
+    command.arg("--nodeport-addresses=0.0.0.0/0,::/0");
     // Leave the conntrack settings alone: they belong to the initial network namespace.
     command.args(["--conntrack-max-per-core=0", "--conntrack-min=0"]);
     command.args(["--conntrack-tcp-timeout-established=0", "--conntrack-tcp-timeout-close-wait=0"]);

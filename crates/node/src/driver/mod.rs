@@ -24,8 +24,8 @@ use kube_vip_config::{Config, SECRET_MARKER, STATE_FILES};
 use kube_vip_holds::Members;
 use kube_vip_keeper::frames::MacAddress;
 use kube_vip_keeper::{FromKeeper, HoldSource, KeeperReport, MAX_VIPS_PER_NODE, ToKeeper};
-use kube_vip_status::Obstacle;
 use kube_vip_status::history::Silence;
+use kube_vip_status::{Obstacle, Problem};
 use kube_vip_sys::runtime::{self, now};
 use kube_vip_sys::state_writer::StateWriter;
 use log::warn;
@@ -482,6 +482,18 @@ impl Node {
         }
     }
 
+    /// Shows in the log and in `status` whether the kernel closes the other ports at the VIPs of Services.
+    fn on_service_ports(&self, errno: i32) {
+        let is_about_ports = |problem: &&Problem| matches!(problem, Problem::OpenPorts { .. });
+        let old = self.problems.borrow().iter().find(is_about_ports).cloned();
+        let new = (errno != 0).then_some(Problem::OpenPorts { errno });
+
+        if let Some(problem) = &new {
+            log::warn!("{}", problem.describe(&self.me));
+        }
+        self.replace_problem(old.as_ref(), new);
+    }
+
     /// Handles one message from the keeper. `claim_log` limits how often a machine that claims this
     /// node's address is logged.
     fn on_keeper_message(self: &Rc<Self>, message: FromKeeper, claim_log: &LogOnce<MacAddress>) {
@@ -504,6 +516,7 @@ impl Node {
                     if errno == 0 { FenceState::Armed } else { FenceState::Unavailable { errno } };
                 self.handle(Input::Fence(fence));
             }
+            FromKeeper::ServicePorts { errno } => self.on_service_ports(errno),
             FromKeeper::FenceWasClosed { source, time } => self.on_fence_was_closed(source, time),
             FromKeeper::Router(reply) => self.pair.on_reply(self, reply),
             FromKeeper::Pong => self.keeper_pinged_at.set(None),
