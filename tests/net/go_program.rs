@@ -3,7 +3,7 @@
 use lab::kubernetes::{Kubernetes, service};
 use lab::net::VIP4;
 use lab::node::{assert_quiet, kube_vip};
-use lab::{Host, Lab, Process, secs, wait_until};
+use lab::{Host, Lab, Process, never_within, secs, wait_until};
 use nix::sys::signal::Signal;
 use std::net::Ipv4Addr;
 
@@ -135,6 +135,73 @@ fn an_old_pod_with_the_command_start_works() {
 
     wait_until("it has the VIP", secs(60), || host.has(VIP4));
     assert!(cluster.kubectl_ok("-n kube-system get lease plndr-cp-lock").contains("n1_"));
+}
+
+/// Gives the control plane's Lease to a Pod of the Go program on the machine `holder`.
+fn set_go_holder(cluster: &Kubernetes, holder: &str, seconds: u32) {
+    cluster.create(&format!(
+        "{{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {{name: plndr-cp-lock, namespace: kube-system}},
+          spec: {{holderIdentity: {holder}, leaseDurationSeconds: {seconds}}}}}"
+    ));
+}
+
+/// Adds the VIP as the Go program does.
+fn leave_vip(host: &Host) {
+    host.sh(&format!("ip address add {VIP4}/32 dev eth0"));
+}
+
+fn has_left_vip(host: &Host) -> bool {
+    host.sh(&format!("ip address show to {VIP4}")).contains("valid_lft forever")
+}
+
+#[test]
+#[needs(Namespaces, Kubernetes)]
+fn a_left_vip_stays_until_it_has_a_successor_or_no_api_server() {
+    let cluster = Kubernetes::start(&Lab::new(), 1);
+    let host = &cluster.hosts[0];
+    let variables = format!("cp_enable=true\naddress={VIP4}\nvip_interface=eth0");
+
+    leave_vip(host);
+    set_go_holder(&cluster, "n1", 600);
+    let pod = start_pod(host, &variables);
+    pod.wait_for_log("another program", secs(60));
+    never_within("the VIP is removed under a Go Pod", secs(3), || {
+        (!has_left_vip(host)).then_some(())
+    });
+
+    set_go_holder(&cluster, "n2", 600);
+    wait_until("it gives way to another machine", secs(60), || !host.has(VIP4));
+
+    set_go_holder(&cluster, "n1", 600);
+    pod.signal(Signal::SIGTERM);
+    pod.wait_exit(secs(60));
+    leave_vip(host);
+    let pod = start_pod(host, &variables);
+    set_go_holder(&cluster, "n1", 2);
+    wait_until("the node replaces it", secs(60), || !has_left_vip(host) && host.has(VIP4));
+    assert!(pod.output().contains("because this node has taken the Lease"), "{}", pod.output());
+
+    cluster.servers[0].signal(Signal::SIGKILL);
+    wait_until("the node gives up its VIP", secs(60), || !host.has(VIP4));
+    leave_vip(host);
+    wait_until("a useless address goes", secs(60), || !host.has(VIP4));
+}
+
+#[test]
+#[needs(Namespaces, Kubernetes)]
+fn a_left_vip_stays_while_a_route_needs_it() {
+    let cluster = Kubernetes::start(&Lab::new(), 1);
+    let host = &cluster.hosts[0];
+    leave_vip(host);
+    host.sh(&format!("ip route add 10.50.0.0/16 dev eth0 src {VIP4} table 7"));
+    set_go_holder(&cluster, "n2", 600);
+
+    let pod = start_pod(host, &format!("cp_enable=true\naddress={VIP4}"));
+    pod.wait_for_log("because a route has it as its source", secs(60));
+    assert!(has_left_vip(host));
+
+    host.sh("ip route del 10.50.0.0/16 table 7");
+    wait_until("it goes without the route", secs(60), || !host.has(VIP4));
 }
 
 /// Returns the YAML of a Lease in the namespace `default` that the Go program has for a long time.

@@ -447,6 +447,7 @@ fn name(message: &FromKeeper) -> (&'static str, u64) {
         FromKeeper::NodeAddressConflict { .. } => return ("keeper heard a copy of this node", 0),
         FromKeeper::Reloaded(_) => return ("keeper read the table", 0),
         FromKeeper::ServicePorts { .. } => return ("keeper closes ports", QUIET),
+        FromKeeper::LeftVip(..) => return ("keeper inspected an address", QUIET),
         FromKeeper::Pong => return ("keeper answers a ping", QUIET),
         FromKeeper::FenceWasClosed { .. } => return ("keeper renewed the fence late", 0),
         FromKeeper::Router(_) => return ("keeper heard a router", 0),

@@ -2,6 +2,7 @@
 //! each in a datagram of its own. Both processes run the same program.
 
 use crate::frames::RouterReply;
+use crate::left_vip::LeftVipVerdict;
 use kube_vip_common::connections::{ClientConnection, ConnectionNews};
 use kube_vip_common::encoding;
 use kube_vip_holds::{NodeId, RouterEntry, RouterFrame};
@@ -59,8 +60,20 @@ pub enum ToKeeper {
     Router(u32, RouterEntry, RouterFrame),
     /// Announce all held VIPs again, because a part of the network has returned.
     Announce,
+    /// An order for one of [`go_vips`](crate::KeeperConfig::go_vips). The reply is
+    /// [`FromKeeper::LeftVip`].
+    LeftVip(IpAddr, LeftVipOrder),
     /// The reply is [`FromKeeper::Pong`].
     Ping,
+}
+
+/// What to do with an address that the Go program may have left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum LeftVipOrder {
+    /// Change nothing.
+    Inspect,
+    /// Remove it if it is [`LeftVipVerdict::Removable`].
+    Remove,
 }
 
 /// An order for one VIP.
@@ -143,6 +156,8 @@ pub enum FromKeeper {
     },
     /// A reply of a pair's router, sent to the MAC address of the interface on which it has arrived.
     Router(RouterReply),
+    /// Reply to [`ToKeeper::LeftVip`]: what the address was when the order arrived.
+    LeftVip(IpAddr, LeftVipVerdict),
     /// Reply to [`ToKeeper::Ping`].
     Pong,
 }

@@ -10,7 +10,7 @@ use crate::inventory::{Inventory, Vip};
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_config::Config;
 use kube_vip_holds::{HoldEvent, HoldInput, NodeId};
-use kube_vip_keeper::HoldSource;
+use kube_vip_keeper::{HoldSource, LeftVipVerdict};
 use kube_vip_status::{LeaseStatus, Obstacle, ServiceStatus};
 use kube_vip_sys::runtime::LocalFuture;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +37,9 @@ pub trait Extension {
 
     /// Takes news about a VIP whose source is a Lease. The Lease answers by [`Context::on_hold_event`].
     fn handle(&self, source: HoldSource, input: HoldInput);
+
+    /// Takes the keeper's verdict about an address that the Go program may have left.
+    fn on_left_vip(&self, vip: IpAddr, verdict: LeftVipVerdict);
 
     /// Moves a VIP whose source is a Lease to another node, and returns that node.
     fn hand_over(

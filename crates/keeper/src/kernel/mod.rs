@@ -3,6 +3,7 @@
 pub(crate) mod conntrack; // the connections that the kernel tracks
 pub mod nft; // tables of nf_tables
 pub mod route; // interfaces and addresses
+pub(crate) mod route_sources; // the addresses that routes depend on
 pub(crate) mod sockets; // this host's TCP connections
 
 use kube_vip_sys::netlink::{Message, Netlink, Request};

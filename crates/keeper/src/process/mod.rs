@@ -6,6 +6,7 @@
 mod actions; // carries out what the decisions return
 mod events; // waits, and passes on what has happened
 mod fencing; // connects the VIPs with their deadlines and the fence
+mod left_vip; // a VIP that the Go program has left
 mod network; // frames to and from other hosts
 mod open; // the start and the end
 mod reload; // changes of the configuration

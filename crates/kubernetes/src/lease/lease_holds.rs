@@ -31,6 +31,9 @@ pub struct LeaseHolds {
     step_aside_until: Option<Instant>,
     /// This node takes the Lease even while it has no VIPs.
     pub is_always_wanted: bool,
+    /// This node takes the Lease although it can't hold a VIP yet. It then removes the address that
+    /// the Go program has left, which is all that is in the way.
+    pub is_wanted_for_left_vip: bool,
     events: VecDeque<HoldEvent>,
     requests: Vec<LeaseRequest>,
 }
@@ -73,6 +76,7 @@ impl LeaseHolds {
             accepts_poor_fitness: false,
             step_aside_until: None,
             is_always_wanted: false,
+            is_wanted_for_left_vip: false,
             events: VecDeque::new(),
             requests: Vec::new(),
         }
@@ -205,7 +209,8 @@ impl LeaseHolds {
 
         let offered = self.vips.values().filter_map(|vip| vip.fitness);
         let at_least_poor = offered.filter(|fitness| *fitness >= Fitness::Poor);
-        at_least_poor.min().unwrap_or(Fitness::Unable)
+        let without_vips = if self.is_wanted_for_left_vip { Fitness::Fit } else { Fitness::Unable };
+        at_least_poor.min().unwrap_or(without_vips)
     }
 
     fn release_all(&mut self, reason: Reason) {

@@ -31,6 +31,7 @@ mod awaited; // waits for other Leases of the Go program
 mod claim; // the rules
 pub(crate) mod go_program; // when the Go program has abandoned a Lease
 mod lease_holds; // holds for the VIPs, as the claim allows
+pub mod left_vip; // when a VIP goes that the Go program has left
 mod record; // what a Lease says
 pub mod thread; // reads and writes the Lease on a thread of its own
 

@@ -519,6 +519,11 @@ impl Node {
             FromKeeper::ServicePorts { errno } => self.on_service_ports(errno),
             FromKeeper::FenceWasClosed { source, time } => self.on_fence_was_closed(source, time),
             FromKeeper::Router(reply) => self.pair.on_reply(self, reply),
+            FromKeeper::LeftVip(vip, verdict) => {
+                if let Some(extension) = &self.parts.extension {
+                    extension.on_left_vip(vip, verdict);
+                }
+            }
             FromKeeper::Pong => self.keeper_pinged_at.set(None),
             FromKeeper::Stopping => self.finish(Ok(())),
             FromKeeper::Reloaded(result) => {
