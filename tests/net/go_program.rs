@@ -1,7 +1,8 @@
 //! The Pods of the Go program, with only the program replaced. They keep their own permissions.
 
+use kube_vip_kubernetes::api::find_node_address;
 use lab::kubernetes::{Kubernetes, service};
-use lab::net::VIP4;
+use lab::net::{VIP4, VIP6};
 use lab::node::{assert_quiet, kube_vip};
 use lab::{Host, Lab, Process, never_within, secs, wait_until};
 use nix::sys::signal::Signal;
@@ -202,6 +203,17 @@ fn a_left_vip_stays_while_a_route_needs_it() {
 
     host.sh("ip route del 10.50.0.0/16 table 7");
     wait_until("it goes without the route", secs(60), || !host.has(VIP4));
+}
+
+/// The Lease would otherwise be renewed through the VIP that it decides about.
+#[test]
+#[needs(Namespaces)]
+fn a_left_vip_with_a_prefix_length_is_not_the_node_address() {
+    let host = Lab::new().host("n1");
+    host.sh(&format!("ip addr add {VIP6}/64 dev eth0 nodad"));
+
+    let found = host.enter(|| find_node_address(&[VIP6.into()]));
+    assert_eq!(found, Some(host.ip6().into()));
 }
 
 /// Returns the YAML of a Lease in the namespace `default` that the Go program has for a long time.
