@@ -118,8 +118,16 @@ impl PeerTransport for PeerSockets {
     }
 
     async fn accept(&self) -> io::Result<(Self::Stream, IpAddr)> {
-        let (stream, from) = self.tcp.accept().await?;
-        Ok((stream, from.ip()))
+        loop {
+            match self.tcp.accept().await {
+                Ok((stream, from)) => return Ok((stream, from.ip())),
+                // Another program has closed the listener.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                    tcp::listen_again(&self.tcp, LISTEN_BACKLOG)?
+                }
+                Err(error) => return Err(error),
+            }
+        }
     }
 
     fn admit_only(&self, senders: &[IpAddr]) {
