@@ -1,7 +1,9 @@
 //! Backends that die, fail and come back, and backends with host names: what clients notice, and
 //! what the status shows.
 
+use kube_vip_config::MAX_PARALLEL_CHECKS;
 use kube_vip_status::{BackendState, BackendStatus};
+use kube_vip_sys::tcp;
 use lab::net::VIP4;
 use lab::{
     A_WHILE, Backend, Cluster, CommandOutput, Dns, Host, Kind, LAB_DIR, Lab, Node, NodeConfig, ms,
@@ -452,4 +454,43 @@ fn a_silent_dns_server_blocks_nothing() {
     cluster.nodes[holder].wait_for_log("can't resolve a.lan", secs(20));
     let delay = cluster.nodes[holder].wait_status().loop_delay_ms;
     println!("longest delay of the loop: {delay:?} ms");
+}
+
+/// No check that hangs ever ends here, so one that waited for its place would never run.
+#[test]
+#[needs(Namespaces, Processor)]
+fn a_failure_is_noticed_beside_many_checks_and_programs_that_hang() {
+    const SILENT_BACKENDS: u8 = 200;
+    const FOR_EVER: &str = "interval: 10m, timeout: 10m";
+
+    let lab = Lab::new();
+    let (host, server) = (lab.host("n1"), lab.host("b1"));
+    let working = Backend::start(&server, 8080, Kind::Name);
+    let silent = host.enter(|| tcp::listen(([0, 0, 0, 0], 81).into(), false, 1024));
+    let _silent = silent.expect("a free port");
+    let started = format!("{LAB_DIR}/started");
+    std::fs::write(&started, "").expect("the lab's directory is writable");
+
+    let backends: Vec<_> = (1..=SILENT_BACKENDS).map(|n| format!("127.0.1.{n}:81")).collect();
+    let backends = backends.join(", ");
+    let program = format!("command: [sh, -c, 'echo >> {started}; exec sleep 600']");
+    let mut config = NodeConfig::single(&host);
+    web(&mut config, &[working.yaml()], TCP);
+    for (port, check) in [(82, "http: /"), (83, &program)] {
+        config.balancers.push(format!(
+            "{{listen: vip:{port}, healthCheck: {{{check}, {FOR_EVER}}}, backends: [{backends}]}}"
+        ));
+    }
+    let node = Node::start(&host, &config);
+
+    let count_programs = || std::fs::read(&started).expect("the file").len();
+    wait_until("all checks hang", secs(20), || {
+        let open = host.sh("ss --tcp --no-header state established dport 81").lines().count();
+        open == usize::from(SILENT_BACKENDS) && count_programs() >= MAX_PARALLEL_CHECKS
+    });
+    let address = working.address();
+    wait_state(&node, address, BackendState::Up);
+    working.kill(&server);
+    wait_state(&node, address, BackendState::Down);
+    assert_eq!(count_programs(), MAX_PARALLEL_CHECKS);
 }

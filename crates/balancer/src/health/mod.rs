@@ -21,6 +21,7 @@ mod tests;
 mod tls;
 mod vip;
 
+pub(crate) use checker::count_check_slots;
 pub use checker::{
     CheckSubject, CheckedBackendId, FindingCallback, HealthChecker, HealthFinding, RequestedCheck,
 };

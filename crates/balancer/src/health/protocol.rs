@@ -119,9 +119,8 @@ fn find_texts(
     is_complete: bool,
 ) -> Option<CheckVerdict> {
     for text in texts {
-        // `max(1)` is needed because `windows` panics for the length 0.
-        let found = data.windows(text.len().max(1)).position(|part| part == text.as_bytes());
-        let Some(start) = found else {
+        // This has to be fast, because the whole response is searched again after each read.
+        let Some(start) = memchr::memmem::find(data, text.as_bytes()) else {
             return is_complete.then(|| Err(format!("{what} lacks {text:?}")));
         };
         data = &data[start + text.len()..];

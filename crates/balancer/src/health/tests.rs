@@ -81,6 +81,7 @@ fn with_filtered_reports<F: Future<Output = ()>>(
     let (sender, reports) = smol::channel::unbounded();
     let checker = HealthChecker::new(
         TaskSpawner::new(&executor),
+        MAX_PARALLEL_CHECKS,
         Box::new(move |subject, finding| {
             let CheckSubject::Backend(backend) = subject else { unreachable!("only backends") };
             let (is_up, reason) = match finding {
@@ -501,6 +502,22 @@ fn the_number_of_parallel_checks_is_limited() {
         may_respond.1.notify_all();
         for _ in 0..BACKENDS {
             expect(&reports, true, "").await;
+        }
+    });
+}
+
+#[test]
+fn checks_that_hang_take_turns() {
+    const BACKENDS: usize = 2 * MAX_PARALLEL_CHECKS;
+    let silent = TcpListener::bind("0.0.0.0:0").expect("bind");
+    let port = silent.local_addr().expect("address").port();
+    let check = HealthCheck { interval: SHORT / 2, timeout: SHORT, ..http(None) };
+    let address = |n: usize| SocketAddr::from(([127, 0, 1, n as u8], port));
+
+    with_checker(async |checker, reports| {
+        checker.check_backends((0..BACKENDS).map(|n| backend("web", address(n), &check)).collect());
+        for _ in 0..BACKENDS {
+            expect(&reports, false, "no answer within 60ms").await;
         }
     });
 }
