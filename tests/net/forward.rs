@@ -251,3 +251,31 @@ fn timed_a_cordon_resets_only_connections_that_need_the_vip() {
     echo(&mut own).expect("the node itself goes on");
     echo(&mut echoing(&cluster.client, cluster.nodes[old].host.ip4(), 80)).expect("and accepts");
 }
+
+/// `ss -K` closes the listening sockets too, and accept(2) then fails for good.
+#[test]
+#[needs(Namespaces, Root, NoEmulator)]
+fn ports_that_another_program_has_closed_listen_again() {
+    let lab = Lab::new();
+    let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
+    let cluster = Cluster::start_with(&lab, 3, false, |config| {
+        config.balancer("web", 80, true, &[backend.yaml()]);
+    });
+    let holder = &cluster.nodes[cluster.wait_settled()];
+    let count_listeners = || holder.host.sh("ss --listening --tcp --no-header").lines().count();
+    assert_eq!(count_listeners(), 2, "the load balancer, and the port for other nodes");
+
+    let closed = holder.host.sh("ss --kill --listening --tcp --no-header");
+    assert!(closed.contains("LISTEN"), "the kernel can close sockets");
+    wait_until("both listen again", secs(20), || count_listeners() == 2);
+
+    // Each needs a new connection that works in both directions.
+    let standby = cluster.nodes.iter().find(|node| node.id() != holder.id()).expect("a standby");
+    standby.stop(Signal::SIGTERM);
+    standby.restart();
+    standby.wait_healthy();
+    let mut stream = cluster.client.enter(|| TcpStream::connect((VIP4, 80))).expect("an answer");
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).expect("the backend's name");
+    assert!(answer.contains("web"), "{answer}");
+}
