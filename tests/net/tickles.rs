@@ -3,13 +3,13 @@
 use kube_vip_common::connections::MAX_CONNECTIONS;
 use kube_vip_keeper::frames::build_packet;
 use kube_vip_sys::packet::PacketSender;
-use lab::net::{VIP4, VIP6};
+use lab::net::{VIP4, VIP6, mac_text};
 use lab::sessions::{NameService, Session, add_crowd, letter};
 use lab::{Backend, Cluster, Host, Kind, Lab, Node, NodeConfig, Prober};
 use lab::{ms, patient, secs, wait_for, wait_until};
 use nix::sys::signal::Signal;
 use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 const PATIENCE: Duration = secs(30);
@@ -201,6 +201,72 @@ fn timed_a_holder_that_stops_reports_its_newest_client() {
 
     holder.stop(Signal::SIGTERM);
     connection.wait_reset();
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_reset_that_gets_lost_after_a_handover_is_repeated() {
+    let cluster = start_cluster(&Lab::new(), 3, "");
+    let first = wait_holder(&cluster);
+    let connection = Waiting::open(&listen(&first.host, 2049), &cluster.client, (VIP4, 2049));
+    wait_known(&cluster, first, 1);
+
+    cluster.client.sh(&format!(
+        "nft 'table ip lossy {{
+            chain in {{ type filter hook input priority 0; ether saddr {} tcp flags rst drop; }}
+         }}'",
+        mac_text(first.host.mac())
+    ));
+    assert!(first.hand_over(&[&VIP4.to_string()]).success);
+    connection.wait_reset();
+}
+
+/// The container stands for the network behind a gateway.
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_gateway_lists_its_incoming_connections_but_not_its_outgoing_ones() {
+    let cluster = start_cluster(&Lab::new(), 3, "");
+    let holder = wait_holder(&cluster);
+    let inside = add_container(&holder.host);
+    holder.host.sh(&format!("nft insert rule ip docker out ip saddr 172.17.0.2 snat to {VIP4}"));
+
+    let remote = listen(&cluster.client, SERVICE_PORT);
+    let mut outgoing = Waiting::open(&remote, &inside, (cluster.client.ip4(), SERVICE_PORT));
+    assert_eq!(outgoing.server.peer_addr().expect("a peer").ip().to_canonical(), VIP4);
+    outgoing.client.write_all(b"?").expect("it is open");
+    outgoing.server.read_exact(&mut [0]).expect("it is open");
+
+    // The FIN takes this one off the list, so only forwarded data can bring it back.
+    let published = listen(&inside, CONTAINER_PORT);
+    let mut incoming = Waiting::open(&published, &cluster.client, (VIP4, CONTAINER_PORT));
+    incoming.client.shutdown(Shutdown::Write).expect("it is open");
+    assert_eq!(incoming.server.read(&mut [0]).expect("a FIN"), 0);
+    incoming.server.write_all(b"!").expect("it is open");
+    incoming.client.read_exact(&mut [0]).expect("it is open");
+
+    let listed =
+        holder.host.sh(&format!("nft list set ip kube-vip_{VIP4}_clients established_connections"));
+    let client = cluster.client.ip4();
+    assert!(listed.contains(&format!("{VIP4} . {CONTAINER_PORT} . {client} . ")), "{listed}");
+    assert_eq!(listed.matches(&format!("{VIP4} . ")).count(), 1, "{listed}");
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
+fn a_former_holder_learns_of_a_client_that_uses_its_port_again() {
+    let cluster = start_cluster(&Lab::new(), 2, "");
+    let first = wait_holder(&cluster);
+    let second = cluster.nodes.iter().find(|node| node.id() != first.id()).expect("a standby");
+    cluster.client.sh("echo 40000 40000 > /proc/sys/net/ipv4/ip_local_port_range");
+
+    let connection = Waiting::open(&listen(&first.host, 2049), &cluster.client, (VIP4, 2049));
+    wait_known(&cluster, first, 1);
+    assert!(first.hand_over(&[&VIP4.to_string()]).success);
+    connection.wait_reset();
+    drop(connection);
+
+    let _connection = Waiting::open(&listen(&second.host, 2049), &cluster.client, (VIP4, 2049));
+    wait_known(&cluster, second, 1);
 }
 
 #[test]

@@ -86,9 +86,7 @@ impl Clients {
             }
 
             let stranded = self.of_peers.borrow_mut().find_stranded(now(), |peer, vip| {
-                let is_held =
-                    node.core().vip(vip.ip()).is_some_and(|local| local.stage == Stage::Held);
-                is_held && (!is_spread(node, vip) || is_gone(vip.ip(), peer))
+                is_held(node, vip) && (!is_spread(node, vip) || is_gone(vip.ip(), peer))
             });
             let are_all_ordered = self.tickle(&stranded).await;
 
@@ -130,10 +128,14 @@ impl Clients {
         let _ = runtime::timeout(LAST_LIST_TIMEOUT, listed).await;
     }
 
-    pub(crate) fn on_news(&self, peer: &NodeId, mut news: ConnectionNews) {
-        // After a lost connection, a peer also names the clients that this node still serves.
+    pub(crate) fn on_news(&self, node: &Context, peer: &NodeId, mut news: ConnectionNews) {
+        // After a lost connection, a peer also names the clients that this node still serves. But
+        // `own` also has those of a VIP that has left, which may use their ports again at the peer.
         if let ConnectionNews::Opened(connections) = &mut news {
-            connections.retain(|connection| !self.own.borrow().contains(connection));
+            connections.retain(|connection| {
+                let is_served = is_held(node, connection.vip) || is_spread(node, connection.vip);
+                !(is_served && self.own.borrow().contains(connection))
+            });
         }
 
         // A node without a keeper never takes over.
@@ -170,6 +172,10 @@ impl Clients {
     pub(crate) fn on_disconnected(&self, peer: &NodeId) {
         self.of_peers.borrow_mut().orphan(peer, now());
     }
+}
+
+fn is_held(node: &Context, vip: SocketAddr) -> bool {
+    node.core().vip(vip.ip()).is_some_and(|local| local.stage == Stage::Held)
 }
 
 /// Returns true if connections to this port go on when the VIP moves.

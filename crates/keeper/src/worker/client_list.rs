@@ -141,7 +141,13 @@ impl ClientList {
         }
         let _ = delete(&unwanted, tables); // what remains expires, or the next list finds it
 
+        // The connections of a VIP that has left were reset, but a reset can get lost. They stay on
+        // the list, so that the next holder tickles them.
+        let were_reset = self.reported.iter().copied().filter(|connection| {
+            self.lingering.contains_key(&connection.vip.ip()) && !is_spread(serving, connection)
+        });
         let connections = found.into_iter().map(|(_, connection)| connection);
+        let connections = connections.chain(were_reset).take(MAX_CONNECTIONS);
         Ok(connections.filter(ClientConnection::is_plausible).collect())
     }
 
