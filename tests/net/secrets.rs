@@ -591,6 +591,47 @@ fn join_brings_a_change_and_keeps_the_old_file_if_that_is_refused() {
 
 #[test]
 #[needs(Namespaces)]
+fn join_keeps_the_status_page_on_this_machine() {
+    let lab = Lab::new();
+    let [first, second] = ["pi1", "pi2"].map(|name| lab.host(name));
+    let file_of = |host: &Host| etc_of(host).join("kube-vip/config.yaml");
+    let (theirs, ours) = (first.ip4().to_string(), second.ip4().to_string());
+    let nodes = format!("pi1:{theirs},pi2:{ours}");
+    expect_output(&first, &["init", "--vip", "10.99.0.100", "--nodes", &nodes], 0, "secret");
+    let secret = std::fs::read_to_string(etc_of(&first).join("kube-vip/secret"));
+    set_typed_input(&second, secret.expect("its secret").trim());
+
+    // The same address stands in a comment, and for a backend.
+    let plain = std::fs::read_to_string(file_of(&first)).expect("its file");
+    let with_page = |address: &str| {
+        format!(
+            "{plain}# statusPage: {theirs}:8080\nloadBalancers: {{listen: 80, backends: ['{theirs}:8080']}}\nstatusPage: {address}:8080\n"
+        )
+    };
+    std::fs::write(file_of(&first), with_page(&theirs)).expect("writable");
+    let first_node = first.spawn("pi1", &with_own_etc(&first, &["start"]));
+    first_node.wait_for_log("can't connect to pi2", secs(20));
+    let join = || {
+        expect_output(&second, &["join", &theirs], 0, "Start kube-vip");
+        std::fs::read_to_string(file_of(&second)).expect("its file")
+    };
+    assert_eq!(join(), with_page(&ours), "a new machine");
+
+    let ipv6 = format!("\"[{}]", second.ip6());
+    let with_ipv6 = with_page(&ipv6).replace("]:8080\n", "]:8080\"\n");
+    for (old, expected) in [
+        (with_page("127.0.0.1"), with_page("127.0.0.1")),
+        (with_ipv6.clone(), with_ipv6),
+        (with_page("0.0.0.0"), with_page(&ours)),
+        (with_page(&theirs), with_page(&ours)),
+    ] {
+        std::fs::write(file_of(&second), old + "drainTimeout: 20s\n").expect("writable");
+        assert_eq!(join(), expected);
+    }
+}
+
+#[test]
+#[needs(Namespaces)]
 fn init_notices_a_taken_port_and_an_address_from_dhcp() {
     let host = Lab::new().host("pi1");
     let address = host.ip4();

@@ -1,6 +1,7 @@
 //! `join`: sets up another machine, with the configuration of one that waits or runs. On a machine
 //! that is set up already, it fetches and applies a changed configuration.
 
+use super::own_page::keep_own_page;
 use super::{
     check_node_port, check_possible, install_and_start, install_secret, note_dynamic_address,
     read_stored_secrets, review,
@@ -45,7 +46,8 @@ pub(crate) fn run_join(args: &JoinArgs) -> Outcome {
         preflight::check_file_owner(path)?;
     }
     let old = preflight::load(path, &preflight::environment()).ok().map(|old| old.config);
-    let files = fetch_files(args, args.secret.as_deref(), old.as_ref())?;
+    let mut files = fetch_files(args, args.secret.as_deref(), old.as_ref())?;
+    files.config_text = keep_own_page(files.config_text, old.as_ref())?;
     let checked = config::check_text(path, &files.config_text, &preflight::environment())?;
     let new = preflight::resolve_here(&checked)?.config;
 

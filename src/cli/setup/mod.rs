@@ -3,6 +3,7 @@
 
 mod init;
 mod join;
+mod own_page;
 mod review;
 
 pub(super) use init::run_init;
