@@ -43,7 +43,7 @@ mod spread; // which nodes serve a VIP together
 mod stored; // small files in the state directory
 
 pub use context::{Context, NodeParts, ProgramRunner};
-pub use daemon::{Daemon, DaemonParts, commands, run_daemon};
+pub use daemon::{Daemon, DaemonParts, commands, node_change, run_daemon};
 pub use extension::{Extension, LeaseReport, Step, VipList};
 pub use inventory::{Inventory, Origin, Vip, Voters};
 pub use node::Node;

@@ -376,13 +376,6 @@ impl Spread {
         Some(DrainStatus { open: counts.reduce(u32::saturating_add), left_secs: left.as_secs() })
     }
 
-    /// Returns true if the node gets new clients of the VIP, whether or not it is the holder.
-    pub(crate) fn has_share(&self, vip: IpAddr, node: &NodeId) -> bool {
-        self.any_table(&|table| {
-            table.vip == vip && table.server(node).is_some_and(|server| server.owned != 0)
-        })
-    }
-
     /// For the holder of a VIP: returns true if the connections that `peer` had there are lost.
     pub(crate) fn is_gone(&self, vip: IpAddr, peer: &NodeId) -> bool {
         let state = &self.cluster.consensus.state().spread;

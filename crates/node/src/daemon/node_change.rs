@@ -1,71 +1,72 @@
-//! Checks changes of `nodes`.
+//! Checks changes that concern the other nodes: those of `nodes`, and of the secrets.
 //!
-//! The leader adapts the voters, one at a time, when a quorum has the same `nodes`.
+//! The leader adapts the voters, one at a time, when a quorum has the same `nodes`. A reload makes
+//! these checks, and so does `kube-vip install`, whose restart would force the change.
 
-use super::Daemon;
-use super::commands::cluster_with_quorum;
-use crate::error::{CommandError, NodeChangeError};
+use crate::error::NodeChangeError;
+use kube_vip_cluster::peers::joining::find_secret_mismatches;
+use kube_vip_common::secret::ClusterSecret;
 use kube_vip_config::Config;
 use kube_vip_holds::NodeId;
+use kube_vip_status::explanation::explain_no_quorum;
+use kube_vip_status::{MachineStatus, NodeStatus, VipStatus};
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 
-impl Daemon {
-    /// Checks whether the `nodes` of the `new` configuration can be applied now.
-    pub(super) fn check_node_change(&self, new: &Config) -> Result<(), NodeChangeError> {
-        let old = self.config();
-        if !old.digest.differences(&new.digest).contains(&"nodes") {
-            return Ok(());
+/// Checks whether the node with this `status` can apply the `nodes` of a `new` configuration now.
+///
+/// # Errors
+/// The change would harm a connected peer, or needs a quorum.
+pub fn check_node_change(status: &NodeStatus, new: &Config) -> Result<(), NodeChangeError> {
+    if !status.are_nodes_listed {
+        return Ok(());
+    }
+
+    // A connected peer must keep its address, and may only be removed if it serves no VIP.
+    for peer in connected_peers(status) {
+        let same_machine = new.remotes.iter().find(|node| node.address == peer.address);
+        if let Some(renamed) = same_machine.filter(|node| node.id != peer.id) {
+            return Err(NodeChangeError::Renamed { old: peer.id.clone(), new: renamed.id.clone() });
         }
 
-        // A connected peer (one without a `problem`) must keep its address, and may only be removed
-        // if it serves no VIP.
-        for peer in self.node.peers().iter().filter(|peer| peer.problem.is_none()) {
-            let same_machine = new.remotes.iter().find(|node| node.address == peer.address);
-            if let Some(renamed) = same_machine.filter(|node| node.id != peer.id) {
-                return Err(NodeChangeError::Renamed {
-                    old: peer.id.clone(),
-                    new: renamed.id.clone(),
-                });
+        if let Some(listed) = new.remotes.iter().find(|node| node.id == peer.id) {
+            if listed.address != peer.address {
+                return Err(NodeChangeError::Running(peer.id.clone(), peer.address));
             }
-
-            if let Some(listed) = new.remotes.iter().find(|node| node.id == peer.id) {
-                if listed.address != peer.address {
-                    return Err(NodeChangeError::Running(peer.id.clone(), peer.address));
-                }
-            } else if let Some(vip) = self.find_vip_served_by(&peer.id) {
-                return Err(NodeChangeError::Serving(peer.id.clone(), vip));
-            }
-        }
-
-        // If only addresses change, require no quorum, because the voters stay the same. A node of
-        // a pair couldn't even have a quorum before it knows its partner's new address.
-        if peer_ids(&old) == peer_ids(new) {
-            return Ok(());
-        }
-
-        let has_raft_log = self
-            .node
-            .cluster()
-            .is_some_and(|cluster| !cluster.consensus.members().voters().is_empty());
-        match cluster_with_quorum(&self.node) {
-            // Refuse the change if this node has a Raft log but no quorum.
-            Err(CommandError::NoQuorum(why)) if has_raft_log => Err(NodeChangeError::NoQuorum(why)),
-            // A node without a Raft log needs no quorum. It hasn't joined yet, maybe because of a
-            // mistake in its `nodes`, and must be able to correct that mistake.
-            _ => Ok(()),
+        } else if let Some(vip) = status.vips.iter().find(|vip| is_served_by(vip, &peer.id)) {
+            return Err(NodeChangeError::Serving(peer.id.clone(), vip.address));
         }
     }
 
-    /// Returns a VIP that the node `id` holds, or of whose clients it has a share.
-    fn find_vip_served_by(&self, id: &NodeId) -> Option<IpAddr> {
-        self.node.inventory().vip_addresses().find(|vip| {
-            self.node.holder_of(*vip).as_ref() == Some(id)
-                || self.node.spread().is_some_and(|spread| spread.has_share(*vip, id))
-        })
+    // If only addresses change, require no quorum, because the voters stay the same. A node of
+    // a pair couldn't even have a quorum before it knows its partner's new address.
+    let old_ids: BTreeSet<&NodeId> = status.peers.iter().map(|peer| &peer.id).collect();
+    let new_ids: BTreeSet<&NodeId> = new.remotes.iter().map(|node| &node.id).collect();
+    if old_ids == new_ids {
+        return Ok(());
     }
+
+    // A node without a Raft log needs no quorum. It hasn't joined yet, maybe because of a mistake
+    // in its `nodes`, and must be able to correct that mistake.
+    let has_raft_log = !status.voters.is_empty();
+    if has_raft_log && !status.quorum {
+        return Err(NodeChangeError::NoQuorum(explain_no_quorum(status).to_string()));
+    }
+    Ok(())
 }
 
-fn peer_ids(config: &Config) -> BTreeSet<NodeId> {
-    config.remotes.iter().map(|node| node.id.clone()).collect()
+/// Returns true if the node with this `status` has connected peers, and none of them accepts any of
+/// the `secrets`. Blocks while it asks them.
+pub fn would_cut_off(status: &NodeStatus, secrets: &[ClusterSecret]) -> bool {
+    let peers: Vec<SocketAddr> = connected_peers(status).map(|peer| peer.address).collect();
+    !peers.is_empty() && find_secret_mismatches(&peers, secrets).len() == peers.len()
+}
+
+fn connected_peers(status: &NodeStatus) -> impl Iterator<Item = &MachineStatus> {
+    status.peers.iter().filter(|peer| peer.problem.is_none())
+}
+
+/// Returns true if `node` holds the VIP, or has a share of its clients.
+fn is_served_by(vip: &VipStatus, node: &NodeId) -> bool {
+    vip.holder.as_ref() == Some(node) || vip.has_clients_on(node)
 }

@@ -3,9 +3,10 @@
 //! Each machine owns its file. No daemon writes it, and the other nodes aren't asked.
 
 use super::Daemon;
+use super::node_change::{check_node_change, would_cut_off};
 use crate::error::ReloadError;
 use crate::inventory::Inventory;
-use kube_vip_cluster::peers::joining::find_secret_mismatches;
+use crate::report::node_status;
 use kube_vip_common::secret::{ClusterSecret, DEFAULT_SECRET_PATH};
 use kube_vip_config::{Config, diff, text_fingerprint};
 use kube_vip_control::page::{self, PageError};
@@ -102,7 +103,8 @@ impl Daemon {
         let LoadedFile { runnable, changed_at } = self.read_file(checked_fingerprint).await?;
         let Runnable { config: new, secrets, warnings } = runnable;
 
-        self.check_node_change(&new).map_err(|error| in_file(&running, error.into()))?;
+        check_node_change(&node_status(&self.node), &new)
+            .map_err(|error| in_file(&running, error.into()))?;
         let mut changes =
             diff::list_changes(&running, &new).map_err(|error| in_file(&running, error.into()))?;
 
@@ -151,7 +153,7 @@ impl Daemon {
     /// Says whether a reload could apply the file, or only a restart.
     pub(super) async fn check_reload(&self) -> Result<Reply, ReloadError> {
         let new = self.read_file(None).await?.runnable.config;
-        self.check_node_change(&new)?;
+        check_node_change(&node_status(&self.node), &new)?;
         match diff::list_changes(&self.config(), &new) {
             Ok(_) => Ok(Reply::Ready),
             Err(diff::NeedsRestart(keys)) => Ok(Reply::NeedsRestart(keys)),
@@ -174,19 +176,15 @@ impl Daemon {
     /// be cut off.
     async fn check_new_secrets(&self, secrets: Vec<ClusterSecret>) -> Result<(), ReloadError> {
         let old = &self.node.inventory().secrets;
-        let connected = self.node.peers().into_iter().filter(|peer| peer.problem.is_none());
-        let peers: Vec<_> = connected.map(|peer| peer.address).collect();
         // Skip the test if no old secret is removed. This includes a node that had no secret: some
         // node has to be the first to use one.
         let keeps_old_secrets = old.iter().all(|secret| secrets.contains(secret));
-        if peers.is_empty() || keeps_old_secrets {
+        if keeps_old_secrets {
             return Ok(());
         }
 
-        let peer_count = peers.len();
-        let mismatches =
-            runtime::run_in_thread(move || find_secret_mismatches(&peers, &secrets).len()).await?;
-        if mismatches == peer_count {
+        let status = node_status(&self.node);
+        if runtime::run_in_thread(move || would_cut_off(&status, &secrets)).await? {
             return Err(ReloadError::OtherSecret);
         }
         Ok(())
