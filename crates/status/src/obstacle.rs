@@ -165,7 +165,9 @@ impl Obstacle {
                 fitness: Fitness::Unable,
                 kind: Kind::MachineFault,
                 fact: "another program has added the VIP on NODE",
-                advice: Some("Remove the address there, or stop a second kube-vip"),
+                advice: Some(
+                    "Remove the address there, or stop a second kube-vip. `sudo kube-vip check --here` there prints the command",
+                ),
             },
             Self::Refused => Meaning {
                 code: "kernel-error",
@@ -406,6 +408,11 @@ impl From<Obstacle> for Cause {
 }
 
 impl Cause {
+    /// The [`Self::detail`] of a check that can't ask systemd.
+    pub const NO_BUS: &str = "kube-vip can't ask systemd about the unit, because D-Bus doesn't run";
+    /// What to do about [`Self::NO_BUS`].
+    pub const NO_BUS_ADVICE: &str = "Run `sudo apt install dbus && sudo systemctl unmask dbus.socket dbus && sudo systemctl start dbus`, or check the service's port instead";
+
     /// Returns the load balancer that has failed, if the cause concerns nothing else.
     pub fn balancer(&self) -> Option<&str> {
         match self.obstacle {
