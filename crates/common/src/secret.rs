@@ -16,6 +16,8 @@ use std::{env, fmt, fs};
 pub const DEFAULT_SECRET_PATH: &str = "/etc/kube-vip/secret";
 /// For containers, where a file is inconvenient.
 pub const SECRET_ENV_VAR: &str = "vip_secret";
+/// The name of the systemd credential with the secrets.
+pub const CREDENTIAL_NAME: &str = "secret";
 /// More than any replacement of secrets needs.
 pub const MAX_SECRETS: usize = 8;
 /// The owner may read and write a secret file, and its group may read it.
@@ -158,7 +160,7 @@ pub fn read_secrets(file: Option<&Path>) -> Result<ClusterSecrets, SecretError> 
     }
 
     if let Some(directory) = env::var_os("CREDENTIALS_DIRECTORY")
-        && let Some(secrets) = read_secret_file(&Path::new(&directory).join("secret"))?
+        && let Some(secrets) = read_secret_file(&Path::new(&directory).join(CREDENTIAL_NAME))?
     {
         return Ok(secrets);
     }

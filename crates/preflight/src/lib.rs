@@ -53,6 +53,16 @@ pub struct Running<'a> {
     pub has_secret: bool,
 }
 
+/// Where the node gets its secrets from.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SecretPlace {
+    /// From where this process finds them too.
+    #[default]
+    Readable,
+    /// From systemd, which only passes them to the unit. So they aren't checked.
+    Unit,
+}
+
 /// Checks whether this machine can run the configuration, and reads the cluster's secrets.
 ///
 /// `check`, `start` and `reload` all use this, so that none accepts what another one refuses.
@@ -64,11 +74,30 @@ pub struct Running<'a> {
 /// # Errors
 /// All problems. [`ConfigError::lacks_only_privileges`] determines the exit code.
 pub fn check_machine(
-    mut resolved: ResolvedConfig,
+    resolved: ResolvedConfig,
     running: Option<Running>,
 ) -> Result<Runnable, ConfigError> {
+    run_checks(resolved, running, SecretPlace::Readable)
+}
+
+/// Like [`check_machine`], for a node that another process would start.
+///
+/// # Errors
+/// All problems.
+pub fn check_machine_for_unit(
+    resolved: ResolvedConfig,
+    secret_place: SecretPlace,
+) -> Result<Runnable, ConfigError> {
+    run_checks(resolved, None, secret_place)
+}
+
+fn run_checks(
+    mut resolved: ResolvedConfig,
+    running: Option<Running>,
+    secret_place: SecretPlace,
+) -> Result<Runnable, ConfigError> {
     let mut diagnostics = resolved.diagnostics();
-    let facts = gather_facts(&resolved, running, &mut diagnostics);
+    let facts = gather_facts(&resolved, running, secret_place, &mut diagnostics);
     if let Some(problem) = find_unproven_interface(&resolved.config) {
         diagnostics.add_warning("interface", problem.describe(&resolved.config.local.id));
     }
@@ -149,6 +178,8 @@ struct MachineFacts {
     pub changes_user: bool,
     /// The group through which the daemon reads root's files. `None` if the daemon is root.
     pub daemon_group: Option<String>,
+    pub secret_place: SecretPlace,
+    /// Empty for [`SecretPlace::Unit`].
     pub secrets: ClusterSecrets,
 }
 
@@ -156,6 +187,7 @@ struct MachineFacts {
 fn gather_facts(
     resolved: &ResolvedConfig,
     running: Option<Running>,
+    secret_place: SecretPlace,
     diagnostics: &mut Diagnostics,
 ) -> MachineFacts {
     let config = &resolved.config;
@@ -170,7 +202,7 @@ fn gather_facts(
             own_ids
         }
     };
-    let secrets = match find_secrets(config, running) {
+    let secrets = match find_secrets(config, running, secret_place) {
         Ok(secrets) => secrets,
         Err(reason) => {
             diagnostics.add_problem("secretFile", reason);
@@ -188,6 +220,7 @@ fn gather_facts(
     }
     files::check_programs(resolved, diagnostics);
     files::check_program_users(resolved, daemon_uid, diagnostics);
+    files::check_bus(config, running.map(|running| running.config), daemon_uid, diagnostics);
 
     MachineFacts {
         interfaces: list_interfaces(),
@@ -196,6 +229,7 @@ fn gather_facts(
         first_unprivileged_port: first_unprivileged_port(),
         changes_user: (daemon_uid, daemon_gid) != own_ids,
         daemon_group: (!daemon_uid.is_root()).then(|| name_daemon_group(config, daemon_gid)),
+        secret_place,
         secrets,
     }
 }
@@ -213,8 +247,12 @@ fn name_daemon_group(config: &Config, gid: Gid) -> String {
 /// # Errors
 /// The secrets can't be read. Or this node had a secret and finds none now: without it, the node
 /// would trust any program that uses the address of another node.
-fn find_secrets(config: &Config, running: Option<Running>) -> Result<ClusterSecrets, String> {
-    if config.holder_choice != HolderChoice::ListedNodes {
+fn find_secrets(
+    config: &Config,
+    running: Option<Running>,
+    place: SecretPlace,
+) -> Result<ClusterSecrets, String> {
+    if config.holder_choice != HolderChoice::ListedNodes || place == SecretPlace::Unit {
         return Ok(ClusterSecrets::default());
     }
 

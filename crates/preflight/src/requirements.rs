@@ -1,7 +1,7 @@
 //! Checks whether this machine fits the configuration. Everything it needs to know is in
 //! [`MachineFacts`].
 
-use super::{MachineFacts, lan};
+use super::{MachineFacts, SecretPlace, lan};
 use kube_vip_common::secret::{self, ClusterSecrets};
 use kube_vip_common::text::join_first;
 use kube_vip_config::{Config, Diagnostics, HolderChoice, ResolvedConfig, VipConfig};
@@ -231,7 +231,7 @@ fn check_secrets(facts: &MachineFacts, diagnostics: &mut Diagnostics) {
             "every user of this machine can read the secret in {file}, and could pretend to be a node. To prevent that, run `{command}`"
         );
         diagnostics.add_warning("secretFile", text);
-    } else if all.is_empty() {
+    } else if all.is_empty() && facts.secret_place == SecretPlace::Readable {
         let text = format!(
             "the nodes have no secret, so any machine could pretend to be one. Run `sudo kube-vip sample secret {}`, copy that file to all nodes, then run \
              `sudo kube-vip reload`",

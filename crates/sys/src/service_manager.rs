@@ -2,15 +2,43 @@
 //! datagrams of `KEY=value` lines.
 
 use kube_vip_common::os_error::OsError;
+use socket2::{Domain, SockAddr, Socket, Type};
 use std::env;
 use std::ffi::OsStr;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::path::Path;
 use std::time::Duration;
 
 const NOTIFY_VARIABLES: [&str; 3] = ["NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"];
+
+const SYSTEM_BUS: &str = "/run/dbus/system_bus_socket";
+
+/// Returns true if systemd is the init system; see sd_booted(3).
+pub fn is_booted() -> bool {
+    Path::new("/run/systemd/system").exists()
+}
+
+/// Returns true if systemd runs without D-Bus, as on DietPi. `systemctl` then only works for root.
+pub fn lacks_bus() -> bool {
+    if !is_booted() || env::var_os("DBUS_SYSTEM_BUS_ADDRESS").is_some() {
+        return false;
+    }
+
+    // The socket's file stays when D-Bus is stopped.
+    let connect = || {
+        let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+        socket.connect(&SockAddr::unix(SYSTEM_BUS)?)
+    };
+    connect().is_err_and(|e| matches!(e.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused))
+}
+
+/// Returns false if `systemctl` fails for this process, whatever the state of a unit is.
+pub fn can_ask_systemd() -> bool {
+    nix::unistd::geteuid().is_root() || !lacks_bus()
+}
 
 /// The connection to the service manager.
 #[derive(Debug)]

@@ -2,6 +2,7 @@
 
 use super::is_this_binary;
 use crate::cli::{Failure, print};
+pub(super) use kube_vip_sys::service_manager::is_booted;
 use std::path::Path;
 use std::process::Command;
 
@@ -10,11 +11,6 @@ pub(super) const DRAIN_UNIT_NAME: &str = "kube-vip-drain.service";
 
 /// Where packages put their units; see systemd.unit(5).
 const PACKAGE_DIRECTORIES: [&str; 2] = ["/usr/lib/systemd/system", "/lib/systemd/system"];
-
-/// Returns true if systemd is the init system; see sd_booted(3).
-pub(super) fn is_booted() -> bool {
-    Path::new("/run/systemd/system").exists()
-}
 
 /// Returns true if systemd runs on this machine, and has the unit of kube-vip.
 pub(in crate::cli) fn has_unit() -> bool {
@@ -34,7 +30,7 @@ pub(super) fn runs_this_binary() -> bool {
     main_pid().is_some_and(|pid| is_this_binary(&format!("/proc/{pid}/exe")))
 }
 
-fn main_pid() -> Option<u32> {
+pub(super) fn main_pid() -> Option<u32> {
     property("MainPID").parse().ok().filter(|pid| *pid != 0)
 }
 
