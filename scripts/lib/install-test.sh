@@ -116,6 +116,76 @@ renamed() {
     settled 'new names are refused while the nodes run, and work as advised'
 }
 
+# A new binary restarts the node, which then isn't asked whether it accepts the change.
+upgrade_refused() {
+    local try='/tmp/new/kube-vip install -c /tmp/bad.yaml' secret=/etc/kube-vip/secret
+    new_machines keep1 keep2
+    program=./kube-vip directory=/tmp/old init_and_join
+    move_to keep2
+    write keep1 /tmp/bad.yaml $'nodes: ["keep1:192.168.0.11"]\nvip: '"$vip"
+    is_refused keep1 "$try" 'cordon keep2'
+    write keep1 /tmp/bad.yaml $'nodes: ["keep1:192.168.0.11", "keep2:192.168.0.13"]\nvip: '"$vip"
+    is_refused keep1 "$try" 'stop it before its address changes'
+
+    on keep1 sh -c "cp $secret /tmp/secret; kube-vip sample secret >$secret"
+    is_refused keep1 '/tmp/new/kube-vip install' 'no other node has the new secret'
+    on keep1 cp /tmp/secret "$secret"
+
+    write keep1 /tmp/bad.yaml $'nodes: ["keep1:192.168.0.11", "keep2:192.168.0.12", "keep3:192.168.0.13"]\nvip: '"$vip"
+    on keep1 nft 'table inet deaf { chain input { type filter hook input priority 0; policy drop; }; }'
+    wait_for 'the quorum is gone' 60 status_says keep1 'no quorum'
+    is_refused keep1 "$try" 'needs a quorum'
+    ok 'install refuses with a new binary what the running node would refuse'
+}
+
+# "Keep the secret elsewhere" in docs/operations.md.
+secret_from_systemd() {
+    local name command drop_in=$unit.d/secret.conf
+    new_machines vault1 vault2
+    program=./kube-vip directory=/tmp/old init_and_join
+    each on mount --make-rshared /run # as on a real machine
+    each on mv /etc/kube-vip/secret /etc/vault
+    write vault1 "$drop_in" $'[Service]\nLoadCredential=secret:/etc/vault'
+    write vault2 "$drop_in" $'[Service]\nEnvironment=vip_secret='"$(on vault2 cat /etc/vault)"
+    each on sh -c 'systemctl daemon-reload; systemctl restart kube-vip'
+    settled 'the secret comes from systemd'
+
+    for name in vault1:12 vault2:11; do
+        for command in 'check --here' install "join 192.168.0.${name#*:}"; do
+            typed "${name%:*}" "kube-vip $command" </dev/null
+            ! grep -i secret "$box_home/typed.${name%:*}" || fail "$command misses the secret"
+        done
+    done
+
+    write vault1 "$drop_in" $'[Service]\nEnvironment=KUBE_VIP_LOG=debug'
+    on vault1 systemctl daemon-reload
+    is_refused vault1 'kube-vip install' 'finds none now'
+    ok 'check, install and join count a secret from systemd, and nothing else'
+}
+
+# As on DietPi, only root can ask systemd.
+without_dbus() {
+    local remedy
+    new_machines diet1
+    write_single diet1 /tmp/old/config.yaml
+    directory=/tmp/old typed diet1 './kube-vip install -c config.yaml'
+    append diet1 'healthCheck: {unit: web, interval: 500ms}'
+    check_says diet1 'unit fails on this machine now: exit code' || fail "check doesn't ask systemd"
+    on diet1 systemd-run --quiet --unit web sleep 1d
+    check_says diet1 'no problems' || fail 'check blames a unit that runs'
+
+    on diet1 systemctl mask --quiet --now systemd-logind dbus.socket dbus
+    check_says diet1 "D-Bus doesn't run" || fail "check doesn't miss D-Bus"
+    is_refused diet1 'kube-vip reload' "D-Bus doesn't run"
+    on diet1 systemctl restart kube-vip
+    wait_for 'status names D-Bus' 60 status_says diet1 "D-Bus doesn't run"
+
+    remedy=$(on diet1 kube-vip status | grep -om1 'sudo apt install[^`]*') || true
+    on diet1 sh -c "${remedy//sudo /}" &>/dev/null || fail "$remedy has failed"
+    wait_for 'the check passes' 60 status_says diet1 Healthy
+    ok 'a unit check without D-Bus names the cause, and its cure works'
+}
+
 # A wrong port stops the role at the first machine, with and without a health check.
 by_ansible() {
     local check release=$box_home/release
@@ -165,6 +235,10 @@ install_refused() {
     local try='/tmp/new/kube-vip install -c /tmp/bad.yaml' state mistake pid
     new_machines refuse1
     write_single refuse1 /tmp/old/config.yaml
+    on refuse1 ip address add "$vip/24" dev eth0
+    is_refused refuse1 '/tmp/old/kube-vip install -c /tmp/old/config.yaml' "sudo ip address del $vip/24 dev eth0"
+    on refuse1 ip address del "$vip/24" dev eth0
+
     for state in 'a new machine' 'a running service'; do
         for mistake in 'laese: 3s=unknown key' 'user: daemon=a user of its own' 'stateDir: /srv/state=can only write to' \
             "healthCheck: {command: /home/pi/ok}=can't see /home/pi/ok" \

@@ -16,7 +16,7 @@ vip=192.168.0.100 config=/etc/kube-vip/config.yaml
 nodes=(pi1 pi2 pi3)
 day=(installed confined reconfigured forwarded replaced upgraded stopped like_pis networks_restarted drained all_rebooted
     secret_replaced programs_as_root service_moved advice_followed removed as_pair without_ipv6
-    by_one_binary renamed by_ansible install_refused install_interrupted from_keepalived all_typed)
+    by_one_binary renamed upgrade_refused secret_from_systemd without_dbus by_ansible install_refused install_interrupted from_keepalived all_typed)
 
 main() {
     local home=$here/target/booted release parts=("${day[@]}")

@@ -1,17 +1,22 @@
 //! `check`: finds all problems of a configuration, without changing anything.
 
 use super::args::{CheckArgs, default_config_path};
-use super::{Failure, Outcome, install, print};
+use super::{ExitError, Failure, Outcome, ProgramExit, install, print};
 use kube_vip_balancer as balancer;
 use kube_vip_cluster::consensus::StorageError;
 use kube_vip_cluster::consensus::store::RaftStore;
 use kube_vip_cluster::peers::{PeerSockets, joining};
+use kube_vip_common::os_error::OsError;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_common::text::join_all;
 use kube_vip_config::{self as config, CheckedFile, Config, HolderChoice, STATE_ROOT};
 use kube_vip_control::socket;
-use kube_vip_preflight::{self as preflight, Runnable, describe_conflict};
+use kube_vip_keeper::find_foreign_vips;
+use kube_vip_preflight::{self as preflight, Runnable, SecretPlace, describe_conflict};
 use kube_vip_sys::capabilities::{self, CapabilitySet};
+use kube_vip_sys::host;
+use kube_vip_sys::programs::{LauncherRights, ProgramLauncher};
+use kube_vip_sys::writers::quote_path;
 use nix::unistd::geteuid;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -53,10 +58,12 @@ fn check_here(file: &Path, checked: &CheckedFile) -> Result<String, Failure> {
             install::check_unit_can_read(&resolved.config)?;
         }
     }
-    findings.run_health_checks(&resolved.config);
+    findings.run_health_checks(&resolved.config)?;
     findings.check_vip_conflicts(&resolved.config);
 
-    let Runnable { config, secrets, warnings } = preflight::check_machine(resolved, None)?;
+    let secret_place = install::find_secret_place(&resolved.config);
+    let Runnable { config, secrets, warnings } =
+        preflight::check_machine_for_unit(resolved, secret_place)?;
     check_port_and_state(&config)?;
 
     // The list begins with the warnings about the file, which were printed already.
@@ -68,7 +75,10 @@ fn check_here(file: &Path, checked: &CheckedFile) -> Result<String, Failure> {
     findings.check_balancer_ports(&config);
     findings.check_firewalld(&config);
     findings.note_missing_redirects(&config);
-    findings.compare_secrets(&config, &secrets);
+    if secret_place == SecretPlace::Readable {
+        findings.compare_secrets(&config, &secrets);
+    }
+    check_no_foreign_vip(&config)?;
     check_state_as_daemon(&config)?;
 
     let contents = checked.summarize();
@@ -78,6 +88,34 @@ fn check_here(file: &Path, checked: &CheckedFile) -> Result<String, Failure> {
     } else {
         Ok(format!("no problems. {contents}; this machine is {id} and ready"))
     }
+}
+
+/// Refuses a VIP that another program has added to this machine. It isn't removed, because with a
+/// mistake in the file it is an address that the machine needs.
+pub(super) fn check_no_foreign_vip(config: &Config) -> Result<(), Failure> {
+    // The VIPs of such a node are another program's business.
+    if config.disable_vip {
+        return Ok(());
+    }
+
+    let mut commands = String::new();
+    for vip in &config.vips {
+        // If the addresses can't be listed now, the running node reports the VIP.
+        let found = find_foreign_vips(vip.address, &preflight::expected_interface(vip));
+        for address in found.unwrap_or_default() {
+            let interface = host::interface_name(address.interface_index).unwrap_or_default();
+            let interface = quote_path(Path::new(&interface));
+            commands += &format!("\n  sudo ip address del {} dev {interface}", address.network);
+        }
+    }
+    if commands.is_empty() {
+        return Ok(());
+    }
+
+    let text = format!(
+        "another program has added a VIP to this machine, so it could never move. If that is this machine's own address, correct `vip`. Otherwise stop that program, and if the address stays, run:{commands}"
+    );
+    Err(ExitError(ProgramExit::BadConfig, text).into())
 }
 
 /// Tries what the daemon can't start without: its port for the other nodes, and its state directory.
@@ -150,13 +188,21 @@ impl Findings<'_> {
         }
     }
 
-    fn run_health_checks(&mut self, config: &Config) {
+    /// Call this before any thread is started, because it may fork.
+    fn run_health_checks(&mut self, config: &Config) -> Result<(), OsError> {
         if config.witness {
-            return;
+            return Ok(());
+        }
+
+        if config.asks_systemd() {
+            let launcher = ProgramLauncher::start(None, LauncherRights::DaemonOnly)
+                .map_err(|e| OsError::new("start the process that runs checks", e))?;
+            launcher.install_global();
         }
         for problem in balancer::health::probe_vips_once(config) {
             self.warn(&problem);
         }
+        Ok(())
     }
 
     fn check_vip_conflicts(&mut self, config: &Config) {

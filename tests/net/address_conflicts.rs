@@ -212,7 +212,18 @@ fn a_shared_address_added_by_hand_is_reported(v6: bool) {
     wait_until("status names it", secs(5), || {
         node.run_command(&["status"]).stdout.contains("another program has added the VIP")
     });
-    remove(&node.host, cluster.vip);
+
+    // Neither the holder's own address nor a copy for direct routing is a reason to refuse.
+    let holder = &cluster.nodes[before];
+    holder.host.sh(&format!("ip address add {} dev lo", cluster.vip));
+    let checked = holder.run_command(&["check", "--here"]);
+    assert!(checked.success, "{}", checked.stderr);
+    holder.host.sh(&format!("ip address flush dev lo to {}", cluster.vip));
+
+    let refused = node.run_command(&["check", "--here"]);
+    let remedy = refused.stderr.lines().last().and_then(|line| line.trim().strip_prefix("sudo "));
+    assert!(!refused.success && node.host.has(cluster.vip), "{}", refused.stderr);
+    node.host.sh(remedy.expect("a command"));
     node.wait_for_log("no other program has ", secs(5));
     wait_until("the node can take the VIP again", secs(30), || {
         node.run_command(&["handover", "--to", node.id()]).success

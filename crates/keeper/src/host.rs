@@ -191,16 +191,25 @@ impl Host {
                 found.is_first = family.is_first(listed, rule);
                 found.has_secondaries =
                     family.other_sources(rule).any(|other| other.may_depend_on(listed));
-            } else if address.interface_index == rule.interface_index {
-                found.foreign = true;
-            } else if !is_ipv6_link_local(rule.vip) {
-                // Another interface has a copy of the VIP. Link-local VIPs are excluded, because an
-                // equal address on another link is unrelated to them.
-                found.has_copy = true;
-                found.foreign |= family.is_in_its_network(&address);
+                continue;
             }
+
+            // Link-local VIPs have no copies, because an equal address on another link is unrelated
+            // to them.
+            let is_elsewhere = address.interface_index != rule.interface_index;
+            found.has_copy |= is_elsewhere && !is_ipv6_link_local(rule.vip);
+            found.foreign |= family.blocks_vip(&address, rule);
         }
         found
+    }
+
+    /// Returns the addresses that make the VIP of this `rule` [foreign](Situation::foreign), without
+    /// any that a keeper may have added. So the caller doesn't need the VIP's lock.
+    pub(crate) fn list_foreign(&self, rule: OwnershipRule) -> Vec<HostAddress> {
+        let family = self.family(rule.vip);
+        let all = family.find(rule.vip).iter().map(|listed| listed.address);
+        let others = all.filter(|address| !rule.is_ours(address) && !may_be_vip(address));
+        others.filter(|address| family.blocks_vip(address, rule)).collect()
     }
 
     /// Returns true if another program has given this host the address of a VIP, on any interface.
@@ -272,6 +281,12 @@ impl Addresses {
         // of another network, the VIP would be inserted before it again.
         let can_get_behind = !first_other.address.is_secondary || first_other.may_depend_on(ours);
         ours.position < first_other.position && can_get_behind
+    }
+
+    /// Returns true if another program's `copy` of a VIP keeps this node from holding it.
+    fn blocks_vip(&self, copy: &HostAddress, rule: OwnershipRule) -> bool {
+        copy.interface_index == rule.interface_index
+            || (!is_ipv6_link_local(rule.vip) && self.is_in_its_network(copy))
     }
 
     /// Returns true if the interface that has a `copy` of a VIP is in a network with that VIP.

@@ -2,15 +2,17 @@
 //!
 //! Root runs these checks, but the unit has another user, and a sandbox.
 
-use super::{BINARY, UNIT_USER, has_unit_user, is_this_binary, systemd, units};
+use super::{BINARY, UNIT_USER, find_secret_place, has_unit_user, is_this_binary, systemd, units};
 use crate::cli::args::DEFAULT_CONFIG_PATH;
-use crate::cli::check::check_port_and_state;
+use crate::cli::check::{check_no_foreign_vip, check_port_and_state};
 use crate::cli::files::list_directory;
 use crate::cli::{ExitError, Failure, ProgramExit};
-use kube_vip_common::secret::DEFAULT_SECRET_PATH;
+use kube_vip_common::secret::{self, ClusterSecret, DEFAULT_SECRET_PATH};
 use kube_vip_config::{CheckedFile, Config, STATE_FILES, STATE_ROOT};
 use kube_vip_control::socket;
-use kube_vip_preflight::{self as preflight, Runnable, Running, UntrustedFile};
+use kube_vip_node::error::ReloadError;
+use kube_vip_node::node_change;
+use kube_vip_preflight::{self as preflight, Runnable, UntrustedFile};
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::{find_open_place, quote_path};
 use nix::libc::{S_IXGRP, S_IXOTH};
@@ -70,12 +72,10 @@ pub(super) fn check_would_start(file: &CheckedFile) -> Result<Config, Failure> {
     }
 
     assume_unit_user(&mut resolved.config);
-
-    // This process can't see a secret that systemd passes to the unit. In that case, check as for a
-    // reload, which doesn't insist on a secret.
-    let running = Running { config: &resolved.config, has_secret: false };
-    let as_reload = has_secret_in_unit().then_some(running);
-    let Runnable { config, warnings, .. } = preflight::check_machine(resolved.clone(), as_reload)?;
+    let secret_place = find_secret_place(&resolved.config);
+    let Runnable { config, secrets, warnings } =
+        preflight::check_machine_for_unit(resolved, secret_place)?;
+    check_no_foreign_vip(&config)?;
 
     for file in [Path::new(DEFAULT_CONFIG_PATH)].into_iter().chain(secret_file(&config)) {
         check_only_root_writes(file)?;
@@ -95,11 +95,29 @@ pub(super) fn check_would_start(file: &CheckedFile) -> Result<Config, Failure> {
     if has_usual_unit && !units::lifts_sandbox(&config) {
         check_programs_visible(&config)?;
     }
+    check_cluster_allows(&config, &secrets)?;
 
     for warning in warnings {
         eprintln!("{warning}");
     }
     Ok(config)
+}
+
+/// Refuses what the running node would refuse for the sake of its cluster. It isn't asked if it
+/// restarts for a new binary or unit, and might not understand the new file anyway.
+fn check_cluster_allows(config: &Config, secrets: &[ClusterSecret]) -> Result<(), Failure> {
+    let Ok(status) = socket::query_node_status(&config.control_socket) else { return Ok(()) };
+    node_change::check_node_change(&status, config)?;
+
+    // Some node has to be the first to use a secret.
+    let replaces_secrets = status.machine.facts.as_ref().is_some_and(|facts| {
+        let is_same = facts.files.secrets_fingerprint == Some(secret::fingerprint(secrets));
+        facts.files.has_secret() && !secrets.is_empty() && !is_same
+    });
+    if replaces_secrets && node_change::would_cut_off(&status, secrets) {
+        return Err(ReloadError::OtherSecret.into());
+    }
+    Ok(())
 }
 
 /// Refuses to start a node under a new name. Its partner would take that for its own removal.
@@ -182,13 +200,6 @@ pub(in crate::cli) fn check_unit_can_read(config: &Config) -> Result<(), Failure
 pub(super) fn secret_file(config: &Config) -> Option<&Path> {
     let file = config.secret_file.as_deref().unwrap_or(Path::new(DEFAULT_SECRET_PATH));
     file.exists().then_some(file)
-}
-
-/// Returns true if the unit may get its secret as a credential, or in its environment.
-fn has_secret_in_unit() -> bool {
-    let text = systemd::ask(&["cat", systemd::UNIT_NAME]);
-    let keys = ["LoadCredential", "SetCredential", "ImportCredential", "Environment"];
-    text.lines().any(|line| keys.iter().any(|key| line.starts_with(key)))
 }
 
 /// Refuses values of `user` and `stateDir` that work with `kube-vip start`, but not in the unit.

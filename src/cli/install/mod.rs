@@ -12,12 +12,14 @@ mod outcome; // whether the node can still serve
 mod staged; // files that are written first, and put in place later
 mod systemd; // questions and commands for systemd
 mod uninstall;
+mod unit_secret; // a secret that only the unit gets
 mod units; // the unit files, and whether somebody has edited them
 mod wait; // waits for the cluster after a start
 
 pub(super) use checks::{assume_unit_user, check_unit_can_read};
 pub(super) use systemd::has_unit;
 pub(super) use uninstall::run as uninstall;
+pub(super) use unit_secret::{find_secret_place, read_unit_secrets};
 pub(super) use units::lacks_permission;
 
 use super::args::{DEFAULT_CONFIG_PATH, InstallArgs};

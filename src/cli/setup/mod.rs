@@ -15,7 +15,7 @@ use super::{Failure, Outcome, control, files, print};
 use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_config::Config;
 use kube_vip_keeper::kernel::route::Route;
-use kube_vip_preflight as preflight;
+use kube_vip_preflight::{self as preflight, SecretPlace};
 use kube_vip_sys::host;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
@@ -31,6 +31,12 @@ pub(super) fn ask(question: &str) -> String {
 
 /// Returns the secrets that this machine has. Fails if another user could have written their file.
 fn read_stored_secrets(config: Option<&Config>) -> Result<Vec<ClusterSecret>, Failure> {
+    let is_in_unit =
+        config.is_some_and(|config| install::find_secret_place(config) == SecretPlace::Unit);
+    if is_in_unit && let Some(secrets) = install::read_unit_secrets() {
+        return Ok(secrets);
+    }
+
     let named = config.and_then(|config| config.secret_file.as_deref());
     let file = named.unwrap_or(Path::new(secret::DEFAULT_SECRET_PATH));
     if file.exists() {
