@@ -64,3 +64,65 @@ tests:
   - {eval_time: 4m, expr: 'count(ALERTS{alertstate="firing"})', exp_samples: []}
   - {eval_time: 6m, expr: 'count(ALERTS{alertstate="firing"})', exp_samples: [{value: 1}]}
   - {eval_time: 25m, expr: 'count(ALERTS{alertstate="firing"})', exp_samples: [{value: 2}]}
+- name: a healthy cluster hides no fault of its namesake, and gets no alert
+  interval: 1m
+  input_series:
+  - {series: 'kube_vip_healthy{cluster="north"}', values: '1x60'}
+  - {series: 'kube_vip_healthy{cluster="south"}', values: '0x60'}
+  - {series: 'kube_vip_survives_failure{cluster="north"}', values: '1x60'}
+  - {series: 'kube_vip_survives_failure{cluster="south"}', values: '0x60'}
+  - {series: 'kube_vip_peer_up{cluster="north",peer="pi2"}', values: '1x60'}
+  - {series: 'kube_vip_peer_up{cluster="south",peer="pi2"}', values: '0x60'}
+  - {series: 'kube_vip_backend_failing{cluster="north",balancer="web",backend="10.0.0.7:80"}', values: '0x60'}
+  - {series: 'kube_vip_backend_failing{cluster="south",balancer="web",backend="10.0.0.7:80"}', values: '1x60'}
+  - {series: 'kube_vip_vip_held{cluster="north",vip="10.0.0.100"}', values: '1x60'}
+  - {series: 'kube_vip_vip_held{cluster="south",vip="10.0.0.100"}', values: '0x60'}
+  - {series: 'kube_vip_vip_held{cluster="north",vip="10.0.0.101"}', values: '1x60'}
+  - {series: 'kube_vip_vip_held{cluster="south",vip="10.0.0.101"}', values: '1x60'}
+  - {series: 'kube_vip_vip_served{cluster="north",vip="10.0.0.101"}', values: '1x60'}
+  - {series: 'kube_vip_vip_served{cluster="south",vip="10.0.0.101"}', values: '0x60'}
+  - {series: 'kube_vip_vip_fence_armed{cluster="north",vip="10.0.0.101"}', values: '1x60'}
+  - {series: 'kube_vip_vip_fence_armed{cluster="south",vip="10.0.0.101"}', values: '0x60'}
+  - {series: 'kube_vip_vip_gains_total{cluster="north",vip="10.0.0.101"}', values: '0x30 2x30'}
+  - {series: 'kube_vip_vip_gains_total{cluster="south",vip="10.0.0.101"}', values: '0x30 4x30'}
+  - {series: 'kube_vip_vip_conflicts_total{cluster="north",vip="10.0.0.101"}', values: '0x60'}
+  - {series: 'kube_vip_vip_conflicts_total{cluster="south",vip="10.0.0.101"}', values: '0x55 1x5'}
+  promql_expr_test:
+  - expr: sum by (alertname, cluster) (ALERTS{alertstate="firing"})
+    eval_time: 1h
+    exp_samples:
+    - {labels: '{alertname="KubeVipBackendDown",cluster="south"}', value: 1}
+    - {labels: '{alertname="KubeVipNobodyHolds",cluster="south"}', value: 1}
+    - {labels: '{alertname="KubeVipNoAnswer",cluster="south"}', value: 1}
+    - {labels: '{alertname="KubeVipNeedsAttention",cluster="south"}', value: 1}
+    - {labels: '{alertname="KubeVipMovesOften",cluster="south"}', value: 1}
+    - {labels: '{alertname="KubeVipNodeMissing",cluster="south"}', value: 1}
+    - {labels: '{alertname="KubeVipNotRedundant",cluster="south"}', value: 1}
+    - {labels: '{alertname="KubeVipNoFence",cluster="south"}', value: 1}
+    - {labels: '{alertname="KubeVipClaimed",cluster="south"}', value: 1}
+- name: clusters without power, beside one that has lost a node
+  interval: 1m
+  input_series:
+  - {series: 'up{cluster="north",job="kube-vip",instance="n1"}', values: '1x30'}
+  - {series: 'kube_vip_healthy{cluster="north",job="kube-vip",instance="n1"}', values: '1x30'}
+  - {series: 'up{cluster="north",job="kube-vip",instance="n2"}', values: '0x30'}
+  # Prometheus has never reached this one.
+  - {series: 'up{cluster="south",job="kube-vip",instance="s1"}', values: '0x30'}
+  # This one has a job with another name, which it shares with another program.
+  - {series: 'up{cluster="west",job="pods",instance="w1"}', values: '1x9 0x20'}
+  - {series: 'kube_vip_healthy{cluster="west",job="pods",instance="w1"}', values: '1x9 stale'}
+  - {series: 'up{cluster="west",job="pods",instance="w2"}', values: '1x30'}
+  # This one has no kube-vip.
+  - {series: 'up{cluster="east",job="pods",instance="e1"}', values: '0x30'}
+  alert_rule_test:
+  - eval_time: 30m
+    alertname: KubeVipAllNodesDown
+    exp_alerts:
+    - exp_labels: {cluster: south, severity: critical}
+      exp_annotations:
+        summary: "south: No node of kube-vip reports any more"
+        description: "All nodes are down, or Prometheus can't reach them. Try `systemctl status kube-vip` on one."
+    - exp_labels: {cluster: west, severity: critical}
+      exp_annotations:
+        summary: "west: No node of kube-vip reports any more"
+        description: "All nodes are down, or Prometheus can't reach them. Try `systemctl status kube-vip` on one."
