@@ -75,6 +75,43 @@ fn the_page_shows_the_status_and_nothing_else() {
 
 #[test]
 #[needs(Namespaces)]
+fn monitors_get_the_verdict_as_a_status_code() {
+    let (nodes, desk) = nodes(&Lab::new(), |_| {});
+    let expect = |code: &str, verdict: &str| {
+        wait_until(&format!("/healthy says {verdict}"), LONG, || {
+            let answer = get(&desk, &nodes[0], "/healthy");
+            answer.0 == code && answer.1.starts_with(verdict) && answer.1.lines().count() == 1
+        });
+        assert_eq!(get(&desk, &nodes[0], "/healthz").0, "200");
+    };
+
+    expect("200", "Healthy");
+    nodes[1].kill_both();
+    expect("503", "Degraded");
+    nodes[2].kill_both();
+    expect("503", "Down");
+}
+
+#[test]
+#[needs(Namespaces)]
+fn head_gets_the_status_code_and_no_body() {
+    let (nodes, desk) = nodes(&Lab::new(), |_| {});
+    wait_until("the cluster is healthy", LONG, || get(&desk, &nodes[0], "/healthy").0 == "200");
+    let place = page(&nodes[0]);
+
+    for path in ["/", "/healthy", "/healthz", "/metrics", "/status.json", "/none"] {
+        let mut stream = desk.enter(|| TcpStream::connect(place)).expect("it listens");
+        write!(stream, "HEAD {path} HTTP/1.1\r\n\r\n").expect("it reads");
+        let answer = std::io::read_to_string(stream).expect("it answers");
+
+        let code = if path == "/none" { "404" } else { "200" };
+        assert!(answer.starts_with(&format!("HTTP/1.1 {code} ")), "{answer}");
+        assert!(answer.ends_with("\r\n\r\n") && !answer.contains("Length: 0"), "{answer}");
+    }
+}
+
+#[test]
+#[needs(Namespaces)]
 fn a_taken_port_turns_off_only_the_page() {
     let lab = Lab::new();
     let (host, desk) = (lab.host("n1"), lab.host("desk"));
@@ -346,5 +383,21 @@ fn prometheus_understands_metrics_rules_and_dashboard() {
         .flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && c != '_'));
     for name in words.filter(|word| word.starts_with("kube_vip_")) {
         assert!(metrics.contains(&format!("# TYPE {name} ")), "there is no {name}");
+    }
+}
+
+#[test]
+fn the_dashboard_tells_clusters_apart() {
+    let board: serde_json::Value =
+        serde_json::from_str(include_str!("../../configs/monitoring/dashboard.json"))
+            .expect("JSON");
+    for panel in board["panels"].as_array().expect("panels") {
+        for target in panel["targets"].as_array().expect("targets") {
+            let query = target["expr"].as_str().expect("a query");
+            let legend = target["legendFormat"].as_str().expect("a legend");
+
+            let keeps_label = query.starts_with("kube_vip_") || query.contains(" by (cluster, ");
+            assert!(keeps_label && legend.contains("{{cluster}}"), "{target}");
+        }
     }
 }

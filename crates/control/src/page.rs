@@ -7,6 +7,7 @@
 
 use super::protocol::{OutputFormat, RenderedStatus};
 use super::socket::{ControlError, query_status, with_timeout};
+use kube_vip_status::Health;
 use kube_vip_sys::clock::{Instant, now};
 use kube_vip_sys::reactor::{self, AsyncFd};
 use kube_vip_sys::{process, tcp};
@@ -18,6 +19,8 @@ use std::fmt::Display;
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const PAGE_HTML: &str = include_str!("page.html");
@@ -37,6 +40,7 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const LISTEN_BACKLOG: i32 = 128;
 /// The empty line after the header of a request.
 const END_OF_HEAD: &[u8] = b"\r\n\r\n";
+const UNAVAILABLE: &str = "503 Service Unavailable";
 
 /// The page can't be served.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +51,11 @@ pub struct PageError {
 }
 
 /// A page that is being served, until this is dropped.
-pub struct Page(TcpListener);
+pub struct Page {
+    listener: TcpListener,
+    /// Tells the thread that the listener was shut down on purpose.
+    is_dropped: Arc<AtomicBool>,
+}
 
 /// Opens the page's port.
 ///
@@ -71,11 +79,12 @@ pub fn start(address: SocketAddr, socket: &Path) -> Result<Page, PageError> {
 }
 
 fn spawn_server(server: PageServer, listener: TcpListener) -> io::Result<Page> {
-    let page = Page(listener.try_clone()?);
+    let is_dropped = Arc::<AtomicBool>::default();
+    let page = Page { listener: listener.try_clone()?, is_dropped: is_dropped.clone() };
 
     std::thread::Builder::new().name("page".into()).spawn(move || {
         process::set_normal_priority();
-        if let Err(error) = reactor::block_on(server.serve(listener)) {
+        if let Err(error) = reactor::block_on(server.serve(listener, &is_dropped)) {
             log::error!("the status page has stopped: {error}. Restart kube-vip to get it back");
         }
     })?;
@@ -85,7 +94,8 @@ fn spawn_server(server: PageServer, listener: TcpListener) -> io::Result<Page> {
 /// Frees the port at once, and ends the thread.
 impl Drop for Page {
     fn drop(&mut self) {
-        let _ = socket2::SockRef::from(&self.0).shutdown(Shutdown::Both);
+        self.is_dropped.store(true, Ordering::SeqCst);
+        let _ = socket2::SockRef::from(&self.listener).shutdown(Shutdown::Both);
     }
 }
 
@@ -106,7 +116,8 @@ impl HttpResponse {
         Self { status, content_type: "text/plain", body: format!("{reason}\n") }
     }
 
-    fn encode(&self) -> String {
+    /// Returns all that comes before the body.
+    fn encode_head(&self) -> String {
         let Self { status, content_type, body } = self;
         let length = body.len();
         format!(
@@ -114,12 +125,11 @@ impl HttpResponse {
              Content-Type: {content_type}; charset=utf-8\r\n\
              Content-Length: {length}\r\n\
              Connection: close\r\n\
-             Allow: GET\r\n\
+             Allow: GET, HEAD\r\n\
              Cache-Control: no-store\r\n\
              X-Content-Type-Options: nosniff\r\n\
              Content-Security-Policy: {CONTENT_SECURITY_POLICY}\r\n\
-             \r\n\
-             {body}"
+             \r\n"
         )
     }
 }
@@ -131,11 +141,11 @@ struct CachedStatus {
 }
 
 impl CachedStatus {
-    /// Returns the text of the status, or the response that explains why there is none.
-    fn to_text(&self) -> Result<String, HttpResponse> {
+    /// Returns the status, or the response that explains why there is none.
+    fn to_status(&self) -> Result<RenderedStatus, HttpResponse> {
         match &self.result {
-            Ok(status) => Ok(status.text.clone()),
-            Err(reason) => Err(HttpResponse::error("503 Service Unavailable", reason)),
+            Ok(status) => Ok(status.clone()),
+            Err(reason) => Err(HttpResponse::error(UNAVAILABLE, reason)),
         }
     }
 }
@@ -149,7 +159,7 @@ struct PageServer {
 
 impl PageServer {
     /// Accepts and serves clients until the [`Page`] is dropped.
-    async fn serve(&self, listener: TcpListener) {
+    async fn serve(&self, listener: TcpListener, is_dropped: &AtomicBool) {
         let Ok(listener) = AsyncFd::new(listener) else {
             log::error!("can't accept connections to the status page");
             return;
@@ -158,11 +168,17 @@ impl PageServer {
         let executor = LocalExecutor::new();
         let mut tasks = VecDeque::new();
         let accept = async {
-            loop {
+            while !is_dropped.load(Ordering::SeqCst) {
                 match listener.accept().await {
                     Ok((stream, _)) => tasks.push_back(executor.spawn(self.serve_client(stream))),
-                    // The listener was shut down.
-                    Err(error) if error.kind() == io::ErrorKind::InvalidInput => return,
+                    // Dropping the page has shut the listener down.
+                    Err(_) if is_dropped.load(Ordering::SeqCst) => return,
+                    // Another program has closed it, as `ss -K` does.
+                    Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                        if tcp::listen_again(&listener, LISTEN_BACKLOG).is_err() {
+                            reactor::sleep(ACCEPT_RETRY_INTERVAL).await;
+                        }
+                    }
                     // There are too many open files. Try again in a moment.
                     Err(_) => reactor::sleep(ACCEPT_RETRY_INTERVAL).await,
                 }
@@ -184,9 +200,11 @@ impl PageServer {
     async fn serve_client(&self, stream: AsyncFd<TcpStream>) {
         let Ok(head) = with_timeout(read_request_head(&stream)).await else { return };
 
-        let text = match self.respond(&head) {
-            Ok(response) | Err(response) => response.encode(),
-        };
+        let (Ok(response) | Err(response)) = self.respond(&head);
+        let mut text = response.encode_head();
+        if !head.starts_with("HEAD ") {
+            text += &response.body;
+        }
         let _ = with_timeout((&stream).write_all(text.as_bytes())).await;
     }
 
@@ -195,11 +213,11 @@ impl PageServer {
         match parse_request_path(head)? {
             "/" => Ok(HttpResponse::ok("text/html", PAGE_HTML)),
             "/status.json" => {
-                let json = self.fetch_cached(OutputFormat::Json)?;
+                let json = self.fetch_cached(OutputFormat::Json)?.text;
                 Ok(HttpResponse::ok("application/json", json))
             }
             "/metrics" => {
-                let metrics = self.fetch_cached(OutputFormat::Metrics)?;
+                let metrics = self.fetch_cached(OutputFormat::Metrics)?.text;
                 Ok(HttpResponse::ok("text/plain; version=0.0.4", metrics))
             }
             "/healthz" => {
@@ -207,26 +225,38 @@ impl PageServer {
                 self.fetch_cached(OutputFormat::Json)?;
                 Ok(HttpResponse::ok("text/plain", "ok\n"))
             }
+            "/healthy" => self.report_health(),
             _ => Err(HttpResponse::error(
                 "404 Not Found",
-                "not found; there are /, /metrics, /status.json and /healthz",
+                "not found; there are /, /metrics, /status.json, /healthy and /healthz",
             )),
         }
     }
 
+    /// Returns the verdict of `kube-vip status`, as a failure unless its exit code would be 0.
+    fn report_health(&self) -> Result<HttpResponse, HttpResponse> {
+        let summary = self.fetch_cached(OutputFormat::Summary)?;
+        let verdict = summary.text.lines().last().unwrap_or_default();
+
+        if summary.health != Health::Healthy {
+            return Err(HttpResponse::error(UNAVAILABLE, verdict));
+        }
+        Ok(HttpResponse::ok("text/plain", format!("{verdict}\n")))
+    }
+
     /// Returns the status from the cache, or else from the daemon. Failures are cached, too.
-    fn fetch_cached(&self, format: OutputFormat) -> Result<String, HttpResponse> {
+    fn fetch_cached(&self, format: OutputFormat) -> Result<RenderedStatus, HttpResponse> {
         let mut cache = self.cached.borrow_mut();
         cache.retain(|entry| now() < entry.fetched_at + PAGE_CACHE_DURATION);
         if let Some(entry) = cache.iter().find(|entry| entry.format == format) {
-            return entry.to_text();
+            return entry.to_status();
         }
 
         let result = query_status(&self.socket, format);
         let entry = CachedStatus { format, fetched_at: now(), result };
-        let text = entry.to_text();
+        let status = entry.to_status();
         cache.push(entry);
-        text
+        status
     }
 }
 
@@ -260,8 +290,11 @@ fn parse_request_path(head: &str) -> Result<&str, HttpResponse> {
     else {
         return Err(HttpResponse::error("400 Bad Request", "this is not an HTTP/1.1 request"));
     };
-    if method != "GET" {
-        return Err(HttpResponse::error("405 Method Not Allowed", "only GET is supported"));
+    if method != "GET" && method != "HEAD" {
+        return Err(HttpResponse::error(
+            "405 Method Not Allowed",
+            "only GET and HEAD are supported",
+        ));
     }
     Ok(target.split_once('?').map_or(target, |(path, _query)| path))
 }
@@ -287,7 +320,45 @@ mod tests {
     }
 
     #[test]
-    fn only_get_is_allowed() {
+    fn the_page_listens_again_until_it_is_dropped() {
+        use std::io::{Read, Write};
+
+        // A port that the kernel has chosen would be lost when the listener is shut down.
+        let address = SocketAddr::from(([127, 0, 0, 1], 0));
+        let reserved = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None)
+            .expect("a socket");
+        reserved
+            .set_reuse_address(true)
+            .and_then(|()| reserved.bind(&address.into()))
+            .expect("a port");
+        let address = reserved.local_addr().ok().and_then(|own| own.as_socket()).expect("bound");
+        let page = start(address, Path::new("/nonexistent")).expect("it listens");
+        let fetch = || {
+            let mut stream = TcpStream::connect(address)?;
+            stream.write_all(b"HEAD / HTTP/1.1\r\n\r\n")?;
+            stream.read_exact(&mut [0; 12])
+        };
+
+        // Like `ss -K`, but without privileges.
+        socket2::SockRef::from(&page.listener).shutdown(Shutdown::Both).expect("it listened");
+        let deadline = now() + Duration::from_secs(60);
+        while let Err(error) = fetch() {
+            assert!(now() < deadline, "{error}");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+
+        let flag = Arc::downgrade(&page.is_dropped);
+        drop(page);
+        while flag.upgrade().is_some() {
+            assert!(now() < deadline, "the thread hasn't ended");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        assert!(fetch().is_err());
+    }
+
+    #[test]
+    fn only_get_and_head_are_allowed() {
+        assert_eq!(parse_request_path("HEAD / HTTP/1.0\r\n\r\n"), Ok("/"));
         assert_eq!(
             parse_request_path("GET /metrics?x=1 HTTP/1.1\r\nHost: pi1\r\n\r\n"),
             Ok("/metrics")
