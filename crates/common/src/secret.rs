@@ -20,6 +20,8 @@ pub const SECRET_ENV_VAR: &str = "vip_secret";
 pub const CREDENTIAL_NAME: &str = "secret";
 /// More than any replacement of secrets needs.
 pub const MAX_SECRETS: usize = 8;
+/// Far more than [`MAX_SECRETS`] with their comments need.
+const MAX_SECRET_FILE_BYTES: u64 = 64 << 10;
 /// The owner may read and write a secret file, and its group may read it.
 const SECRET_FILE_MODE: u32 = 0o640;
 /// `S_IROTH` in the mode of a file.
@@ -54,6 +56,9 @@ pub enum SecretError {
     /// Reading the file has failed for another reason.
     #[error(transparent)]
     Unreadable(#[from] OsError),
+    /// The file is something else, such as a log or a device.
+    #[error("{0} is larger than 64 KiB, so it isn't a file of secrets: is the path correct?")]
+    TooLarge(PathBuf),
     /// A line is neither a secret, nor a comment, nor empty.
     #[error(
         "line {line} of {name} is not a secret (64 hex digits): `kube-vip sample secret` prints one to put there"
@@ -180,8 +185,11 @@ pub fn read_secrets(file: Option<&Path>) -> Result<ClusterSecrets, SecretError> 
 /// Returns `None` if there is no such file.
 fn read_secret_file(path: &Path) -> Result<Option<ClusterSecrets>, SecretError> {
     let name = path.display().to_string();
-    let text = match fs::read_to_string(path) {
+    let text = match read_limited(path) {
         Ok(text) => text,
+        Err(error) if error.kind() == ErrorKind::FileTooLarge => {
+            return Err(SecretError::TooLarge(path.to_owned()));
+        }
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {
             return Err(SecretError::Forbidden(path.to_owned()));
@@ -198,6 +206,16 @@ fn read_secret_file(path: &Path) -> Result<Option<ClusterSecrets>, SecretError> 
     }))
 }
 
+fn read_limited(path: &Path) -> io::Result<String> {
+    // One byte more than the maximum shows that the file is too large.
+    let mut bytes = Vec::new();
+    fs::File::open(path)?.take(MAX_SECRET_FILE_BYTES + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > MAX_SECRET_FILE_BYTES {
+        return Err(ErrorKind::FileTooLarge.into());
+    }
+    io::read_to_string(bytes.as_slice())
+}
+
 /// Parses a text with one secret per line.
 ///
 /// # Errors
@@ -205,6 +223,7 @@ fn read_secret_file(path: &Path) -> Result<Option<ClusterSecrets>, SecretError> 
 /// message.
 pub fn parse_secrets(text: &str, name: &str) -> Result<Vec<ClusterSecret>, SecretError> {
     let mut all = Vec::new();
+    let text = text.trim_start_matches('\u{feff}'); // the byte order mark of editors on Windows
     for (index, line) in text.lines().map(str::trim).enumerate() {
         if line.is_empty() || line.starts_with('#') {
             continue;
@@ -264,5 +283,19 @@ mod tests {
             assert!(why.starts_with(expected) && !why.contains(cut), "{why}");
         }
         assert_eq!(format!("{first:?}"), "Secret");
+    }
+
+    #[test]
+    fn a_file_from_windows_has_the_same_secret() {
+        let secret = ClusterSecret::new([0xa7; 32]);
+        let text = format!("\u{feff}{}\r\n", secret.to_hex());
+        assert_eq!(parse_secrets(&text, "f").unwrap(), [secret]);
+    }
+
+    #[test]
+    fn a_large_file_is_not_read() {
+        let program = env::current_exe().unwrap();
+        let result = read_secrets(Some(&program));
+        assert!(matches!(result, Err(SecretError::TooLarge(_))), "{result:?}");
     }
 }
