@@ -58,7 +58,7 @@ pub(crate) fn print_manifest(args: &SampleManifestArgs) -> Outcome {
     if is_pod_with_file {
         let directory = args.config.parent().and_then(Path::to_str).unwrap_or("/");
         let mount = HostMount { path: directory, path_type: "Directory", is_read_only: false };
-        let pod_args = format!("\"start\", \"-c\", {}", config::quote_yaml(path));
+        let pod_args = format!("\"start\", \"-c\", {}", config::double_quote_yaml(path));
         return Ok(print(&render_pod(&image, &pod_args, mount)));
     }
 
@@ -87,7 +87,7 @@ fn render_pod(image: &str, args: &str, mount: HostMount) -> String {
     POD_TEMPLATE
         .replace("{IMAGE}", image)
         .replace("{ARGS}", args)
-        .replace("{CONFIG}", &config::quote_yaml(mount.path))
+        .replace("{CONFIG}", &config::double_quote_yaml(mount.path))
         .replace("{TYPE}", mount.path_type)
         .replace("{ACCESS}", if mount.is_read_only { ", readOnly: true" } else { "" })
 }

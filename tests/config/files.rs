@@ -143,21 +143,22 @@ fn peers_as_backends_of_a_node_without_address_are_no_backends() {
 }
 
 #[test]
-fn a_command_that_expects_a_shell_gets_a_warning() {
-    for (command, is_suspect) in [
-        ("/bin/a -x=1 b", false),
-        ("[sh, -c, \"a 'b c' || d\"]", false),
-        ("logger 'two words'", true),
-        ("/bin/a || /bin/b", true),
-        ("/bin/a > /tmp/b", true),
-    ] {
-        for key in ["hooks:\n  gained", "healthCheck:\n  command"] {
-            let text = format!("nodes: a\nvip: 10.0.0.9\n{key}: {command}");
-            let checked = check_text(Path::new("f"), &text, &ConfigOverrides::default());
-            let warnings = checked.expect(command).warnings.concat();
-            assert_eq!(warnings.contains("no shell runs this command"), is_suspect, "{text}");
-        }
-    }
+fn a_file_of_ours_is_not_taken_for_a_manifest() {
+    let hook = "hooks:\n  gained:\n  - sh\n  - -c\n  - |\n    kubectl apply -f - <<END\n    apiVersion: v1\n    END\n";
+    load(&format!("nodes: a\nvip: 10.0.0.9\n{hook}"), &[]).expect("sound");
+
+    let manifest = "\u{feff}apiVersion: v1\ndata:\n  config.yaml: |\n    vip: 10.0.0.9\n";
+    assert!(load(manifest, &[]).is_err_and(|error| error.contains("is a Kubernetes manifest")));
+}
+
+#[test]
+fn true_may_begin_with_a_capital() {
+    let file = |value| {
+        format!(
+            "nodes: a\nvip: 10.0.0.9\nloadBalancers: {{listen: 80, backends: b, healthCheck: {{tcp: {value}}}}}"
+        )
+    };
+    assert_eq!(load(&file("True"), &[]).expect("sound"), load(&file("true"), &[]).expect("sound"));
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod addresses; // the VIPs
 mod balancers; // the keys of a load balancer and its backends
 mod check_lists; // a list in the `healthCheck` of a VIP
 mod command_line; // help, version and error messages
+mod commands; // commands that are written as one text
 mod files; // whole files: valid ones, invalid ones, those of 2020
 mod here; // `check --here`
 mod holder_choice; // the keys that say who chooses the holder

@@ -286,3 +286,21 @@ fn a_flag_can_have_keys_of_its_own() {
     assert_eq!(vip.health_check.expect("healthCheck").checks[0].1.port, Some(443));
     assert_eq!(vip.hooks.gained, ["/a", "b, c"]);
 }
+
+#[test]
+fn a_node_may_be_called_null() {
+    let (code, text, err) = run(&["sample", "config", "--nodes", "null:10.0.0.1,NULL:10.0.0.2"]);
+    assert_eq!((code, err.as_str()), (0, ""), "{text}");
+    assert_eq!(load(&text, &["10.0.0.1"]).expect("sound").local.id, "null");
+}
+
+#[test]
+fn each_quoted_text_is_read_back() {
+    let words = ["null", "Null", "~", "no", "1.10", "0x1F", "-", "--", "-1", ".inf", "/a", "a: b"];
+    for word in words.into_iter().chain(["a,b", "a #b", "\"'\\", "\r\n\t\u{1b}", "ü\u{a0}\u{2028}"])
+    {
+        let quoted = kube_vip_config::quote_yaml(word);
+        let text = format!("nodes: a\nvip: 10.0.0.9\nhooks: {{gained: [a, {quoted}]}}");
+        assert_eq!(load(&text, &[]).expect(word).vips[0].hooks.gained, ["a", word]);
+    }
+}

@@ -356,3 +356,35 @@ fn two_replaced_machines_are_no_quorum_when_they_return() {
     }
     never_within("they take the VIP", secs(20), || old.iter().any(Node::has_vip).then_some(()));
 }
+
+#[test]
+#[needs(Namespaces)]
+fn nodes_connect_with_the_longest_list_that_check_accepts() {
+    let lab = Lab::new();
+    let hosts = ["a", "b"].map(|letter| lab.host(letter));
+    // With quotes and commas, 59 names of 64 letters and one of 44 need 4,000 bytes.
+    let list = |last_length: usize| {
+        let running = hosts.iter().map(|host| host.ip4().to_string());
+        let addresses = running.chain((1..=58).map(|number| format!("127.0.1.{number}")));
+        let mut text = format!("vip: {VIP4}\nsecretFile: {}\nnodes:\n", lab::node::SECRET_FILE);
+        for (index, address) in addresses.enumerate() {
+            let length = if index == 59 { last_length } else { 64 };
+            text += &format!("- {{id: {index:x>length$}, address: {address}}}\n");
+        }
+        text
+    };
+
+    let too_long = kube_vip_config::check_text("f".as_ref(), &list(45), &Default::default());
+    assert!(too_long.is_err_and(|error| error.to_string().contains("nodes: is too long")));
+
+    let nodes = hosts.each_ref().map(|host| {
+        let directory = format!("stateDir: /run/lab/{}\n", host.ip4());
+        let file = write_config(&host.ip4().to_string(), &(list(44) + &directory));
+        Node::start_file(host, &NodeConfig::single(host), &file)
+    });
+    wait_until("the nodes are connected", CHANGE, || {
+        let status = nodes[0].run_command(&["status", "--json"]).stdout;
+        let status = serde_json::from_str::<kube_vip_status::NodeStatus>(&status);
+        status.is_ok_and(|status| status.peers.iter().any(|peer| peer.is_reachable))
+    });
+}

@@ -58,7 +58,7 @@ pub fn check_text(
 ) -> Result<CheckedFile, ConfigError> {
     let mut diagnostics = Diagnostics::default();
     let (keys, local_node) = read_text(text, overrides, &mut diagnostics)
-        .map_err(|problem| ConfigError::new(file, problem))?;
+        .map_err(|problem| ConfigError::new(file, find_cause(problem, text, overrides)))?;
 
     let checked = check_keys(&keys, local_node, overrides, &mut diagnostics);
     let mut common = Config {
@@ -128,6 +128,26 @@ fn read_text(
     short_forms::expand(&mut root, "", diagnostics)?;
     let local_node = compat::translate(&mut root, diagnostics)?;
     Ok((read::read_keys(&root, &diagnostics.places)?, local_node))
+}
+
+/// Blames no-break spaces if the `problem` goes away without them. They look like ordinary ones, so
+/// no other message would help.
+fn find_cause(problem: ConfigProblem, text: &str, overrides: &ConfigOverrides) -> ConfigProblem {
+    const NO_BREAK_SPACE: char = '\u{a0}';
+    let mut without_comments = text.lines().map(|line| line.split('#').next().unwrap_or(line));
+    let Some(index) = without_comments.position(|line| line.contains(NO_BREAK_SPACE)) else {
+        return problem;
+    };
+
+    let cleaned = text.replace(NO_BREAK_SPACE, " ");
+    let result = read_text(&cleaned, overrides, &mut Diagnostics::default());
+    if result.is_err_and(|remaining| remaining == problem) {
+        return problem;
+    }
+
+    let text =
+        "has no-break spaces, as text from a web page may. Replace them with ordinary spaces";
+    ConfigProblem::new(Some(index as u64 + 1), "", text)
 }
 
 /// Runs all checks that don't depend on this machine. Returns what is the same on all nodes.

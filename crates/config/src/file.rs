@@ -40,6 +40,14 @@ pub fn text_fingerprint(text: &str) -> u64 {
 
 /// If the file belongs to another program, returns what to do instead.
 pub(crate) fn explain_foreign_file(text: &str) -> Option<&'static str> {
+    const OUR_KEYS: [&str; 4] = ["nodes:", "vip:", "hooks:", "loadBalancers:"];
+    let text = text.trim_start_matches('\u{feff}'); // the byte order mark
+
+    // A file of ours may have a foreign line in a hook, or lack a colon.
+    let is_ours = text.lines().any(|line| OUR_KEYS.iter().any(|key| line.starts_with(key)));
+    if is_ours {
+        return None;
+    }
     text.lines().find_map(explain_foreign_line)
 }
 

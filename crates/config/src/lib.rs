@@ -19,6 +19,7 @@ pub mod diff; // compares two configurations, of one node or of two
 mod file; // reads the file
 mod kubernetes_keys; // the values of the keys for Kubernetes
 mod overrides; // values from command-line flags and environment variables
+mod quote; // writes a text as YAML
 mod sample; // writes a file with the values of flags
 mod schema; // all keys, with their descriptions
 mod types; // the checked configuration, as the rest of the program uses it
@@ -33,7 +34,8 @@ pub use kubernetes_keys::{
     DEFAULT_CLASS, DEFAULT_LEASE_NAME, DEFAULT_NAMESPACE, DEFAULT_SERVICES_LEASE_NAME, GoLease,
     LEASE_PER_SERVICE, LeaseName, LeaseNames, NO_CLASS, ServiceClasses, ServiceRanges,
 };
-pub use sample::{quote_yaml, render_file, render_sample};
+pub use quote::{double_quote_yaml, quote_yaml};
+pub use sample::{render_file, render_sample};
 pub use schema::keys::Hooks;
 pub use schema::validators::BUILT_WITHOUT_KUBERNETES;
 pub use types::{
@@ -53,7 +55,7 @@ pub mod values {
     pub use crate::schema::hosts::{Listen, parse_host_address, parse_host_name, parse_vip};
     pub use crate::schema::limits::{self, format_duration};
     pub use crate::schema::validators::{
-        check_account, check_http_target, check_interface, check_text, check_unit,
+        check_account, check_dns_name, check_http_target, check_interface, check_text, check_unit,
         parse_status_range,
     };
 }

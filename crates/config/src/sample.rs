@@ -2,10 +2,10 @@
 
 use crate::diagnostics::Diagnostics;
 use crate::overrides;
+use crate::quote::quote_yaml;
 use crate::schema::short_forms::{LISTS, expand_node};
 use crate::types::KeyOverride;
 use kube_vip_common::text::join_all;
-use kube_vip_spread::SpreadPort;
 use serde_json::{Map, Value};
 
 const FILE_HEADER: &str =
@@ -91,36 +91,5 @@ fn format_value(value: &Value) -> String {
         Value::Array(items) => format!("[{}]", join_all(items.iter().map(format_value))),
         Value::Object(keys) => format!("{{{}}}", join_all(sorted(keys).map(format_pair))),
         other => other.to_string(),
-    }
-}
-
-/// Formats `text` as a YAML scalar, with quotes if they might be necessary.
-pub fn quote_yaml(text: &str) -> String {
-    if is_plain(text) {
-        return text.to_owned();
-    }
-
-    let escaped: String = text.chars().map(escape).collect();
-    format!("\"{escaped}\"")
-}
-
-/// Returns true for a simple word, optionally with a port: `eth0` or `vip:53/udp`.
-fn is_plain(text: &str) -> bool {
-    let word = match text.rsplit_once(':') {
-        Some((word, port)) if SpreadPort::parse(port).is_some() => word,
-        Some(_) => return false,
-        None => text,
-    };
-    word.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && word.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/'))
-}
-
-/// Writes a character for a YAML scalar in double quotes.
-fn escape(character: char) -> String {
-    match character {
-        '"' | '\\' => format!("\\{character}"),
-        ' '..='~' => character.to_string(),
-        _ if character.is_alphanumeric() => character.to_string(),
-        _ => format!("\\U{:08x}", character as u32),
     }
 }

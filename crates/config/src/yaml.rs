@@ -24,7 +24,7 @@ pub(crate) fn parse(text: &str) -> Result<(Value, Places), ConfigProblem> {
         serde_saphyr::with_deserializer_from_str_with_options(text, options, |document| {
             document.deserialize_with_path_map()
         })
-        .map_err(|error| explain(&error))?;
+        .map_err(|error| explain(&error, text))?;
 
     let mut source = Source { text, paths, places: Places::default() };
     source.visit(&mut root, &PathKey::new(), "");
@@ -74,18 +74,29 @@ impl Source<'_> {
 }
 
 /// Rewrites an error of the YAML library for users.
-fn explain(error: &Error) -> ConfigProblem {
+fn explain(error: &Error, text: &str) -> ConfigProblem {
     let message = to_printable(&error.render_with_formatter(&UserMessageFormatter));
     let reason = message.split_once(" at line ").map_or(&*message, |(reason, _)| reason);
+    let line = error.location().map(|location| location.line());
+    let written = line.and_then(|line| text.lines().nth(line.saturating_sub(1) as usize));
+
     let advice = match error {
         Error::DuplicateMappingKey { .. } => "Remove one of the two",
         Error::MultipleDocuments { .. } => "Remove the `---` line and everything after it",
         Error::Budget { .. } => "`kube-vip sample config` prints a configuration to edit",
+        _ if written.is_some_and(has_unquoted_ipv6) => {
+            "Put an IPv6 address with a port in quotes: \"[fd00::1]:80\""
+        }
         _ => {
             "Check this line and its neighbours. Indent with spaces, and put one after each key's colon"
         }
     };
 
-    let line = error.location().map(|location| location.line());
     ConfigProblem::new(line, "", format!("is not valid YAML: {reason}. {advice}"))
+}
+
+/// Returns true if the line has something like `[fd00::1]:80`, whose brackets are a list to YAML.
+fn has_unquoted_ipv6(line: &str) -> bool {
+    let mut outside_quotes = line.split(['"', '\'']).step_by(2);
+    outside_quotes.any(|part| part.contains("]:"))
 }

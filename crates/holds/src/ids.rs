@@ -39,6 +39,8 @@ pub enum NodeIdError {
 impl NodeId {
     /// Maximum length of a name.
     const MAX_ID_BYTES: usize = 64;
+    /// Maximum length of the names of all listed nodes, as a list in JSON.
+    pub const MAX_LIST_BYTES: usize = 4000;
 
     /// Checks a name.
     ///

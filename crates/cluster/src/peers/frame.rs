@@ -26,8 +26,9 @@ pub type Challenge = [u8; 32];
 
 /// Maximum length of a frame without its length field. The bids for 20,000 VIPs fit.
 pub const MAX_FRAME_BYTES: usize = 16 << 20;
-/// Maximum length of a frame until the other node is accepted.
-pub(crate) const MAX_HELLO_BYTES: usize = 4 << 10;
+/// Maximum length of a frame until the other node is accepted. A `Hello` has the names of all
+/// nodes, two more names, and a few small fields.
+pub(crate) const MAX_HELLO_BYTES: usize = NodeId::MAX_LIST_BYTES + 512;
 const LENGTH_FIELD_BYTES: usize = 4;
 
 /// The content of a frame after the handshake.

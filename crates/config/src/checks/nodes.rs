@@ -6,6 +6,7 @@ use crate::diagnostics::{Diagnostics, item_path, key_path};
 use crate::schema::keys::{Election, FileKeys, NodeKeys};
 use crate::schema::validators::BUILT_WITHOUT_KUBERNETES;
 use crate::types::{ClusterNode, Config, ConfigOverrides, DEFAULT_NODE_PORT, HolderChoice};
+use kube_vip_holds::NodeId;
 
 /// Finds out who decides which node has a VIP, and refuses keys that contradict each other.
 pub(crate) fn check_holder_choice(
@@ -61,6 +62,8 @@ pub(crate) fn check_nodes(nodes: &[NodeKeys], diagnostics: &mut Diagnostics) {
         check_duplicate(node, &nodes[..index], diagnostics);
     }
 
+    check_length(nodes, diagnostics);
+
     if nodes.iter().all(|node| node.witness) {
         let text = "all are witnesses, so nobody would ever have the VIP. Remove `witness` from at least one";
         diagnostics.add_problem("nodes", text);
@@ -76,6 +79,19 @@ pub(crate) fn check_nodes(nodes: &[NodeKeys], diagnostics: &mut Diagnostics) {
             count - 1
         );
         diagnostics.add_warning("nodes", text);
+    }
+}
+
+/// Checks that all names fit into the message with which a node introduces itself.
+fn check_length(nodes: &[NodeKeys], diagnostics: &mut Diagnostics) {
+    // Each name comes with two quotes and a comma.
+    let bytes: usize = nodes.iter().map(|node| node.id.as_str().len() + 3).sum();
+    if bytes > NodeId::MAX_LIST_BYTES {
+        let text = format!(
+            "is too long: the names need {bytes} bytes in the messages between nodes, but only {} fit. List fewer nodes, or shorten their names",
+            NodeId::MAX_LIST_BYTES
+        );
+        diagnostics.add_problem("nodes", text);
     }
 }
 

@@ -1,5 +1,6 @@
 //! The keys of the configuration file, and how each one is read.
 
+mod command; // a program and its arguments in one text
 pub(crate) mod hosts; // parses addresses and host names
 pub(crate) mod keys; // the structs that a file is read into
 pub mod limits; // the allowed numbers and durations

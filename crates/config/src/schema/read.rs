@@ -103,9 +103,9 @@ readers! {
     classes: ServiceClasses = joined(ServiceClasses::parse);
     connect_timeout: Duration = single(|text| limits::CONNECT_TIMEOUT.parse_duration(text));
     connections: u32 = single(|text| limits::CONNECTIONS.parse_number(text));
+    dns_name: String = checked(validators::check_dns_name);
     drain_timeout: Duration = single(|text| limits::DRAIN_TIMEOUT.parse_duration(text));
     hook_timeout: Duration = single(|text| limits::HOOK_TIMEOUT.parse_duration(text));
-    host_name: String = checked(|text| hosts::parse_host_name(text).map(drop));
     http_target: String = checked(validators::check_http_target);
     idle_timeout: Duration = single(|text| limits::IDLE_TIMEOUT.parse_duration(text));
     interface: String = checked(validators::check_interface);

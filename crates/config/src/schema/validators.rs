@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 const MAX_HTTP_PATH_BYTES: usize = 1024;
 /// Maximum length of a text that a health check sends or expects.
 const MAX_TEXT_BYTES: usize = 1024;
+/// What word processors and web pages make of quotes.
+const CURLY_QUOTES: [char; 6] = ['“', '”', '„', '‘', '’', '‚'];
 /// What to do instead of a check by https. Continues a sentence.
 const HTTPS_ADVICE: &str = "needs kube-vip-kubernetes. Use tcp with `tls: true`, which checks whether the server begins a TLS handshake";
 /// Explains where to get a program with Kubernetes support.
@@ -51,7 +53,7 @@ pub(crate) struct PortOrOwn(pub(crate) Option<u16>);
 
 impl PortOrOwn {
     pub(super) fn parse(text: &str) -> Result<Self, InvalidValue> {
-        if text == "true" {
+        if text.eq_ignore_ascii_case("true") {
             return Ok(Self(None));
         }
         let port = limits::PORT.parse_number(text)?;
@@ -75,6 +77,16 @@ impl TlsChoice {
         hosts::parse_server(text)?;
         Ok(Self { is_on: true, host: Some(text.into()) })
     }
+}
+
+/// Checks the name that a `dns` check asks for.
+pub fn check_dns_name(text: &str) -> Result<(), InvalidValue> {
+    if parse_switch(text).is_ok() {
+        return Err(
+            "is not a name to ask for. Write e.g. {dns: localhost}, or remove the key".into()
+        );
+    }
+    hosts::parse_host_name(text).map(drop)
 }
 
 /// Parses the value of `tiebreaker`.
@@ -196,8 +208,17 @@ fn parse_status(text: &str) -> Option<u16> {
 /// Checks a text that a health check sends or expects.
 ///
 /// # Errors
-/// The text is empty, or longer than 1 KiB.
+/// The text is empty, longer than 1 KiB, or wrongly quoted.
 pub fn check_text(text: &str) -> Result<(), InvalidValue> {
+    if text.ends_with("\\n") {
+        return Err(
+            "ends with a backslash and an n. For a line break, put the text in double quotes"
+                .into(),
+        );
+    }
+    if text.starts_with(CURLY_QUOTES) && text.ends_with(CURLY_QUOTES) {
+        return Err("has curly quotes, which would be part of the text. Write straight ones".into());
+    }
     match text.len() {
         0 => Err("is empty. Write a text, or remove the key".into()),
         length if length > MAX_TEXT_BYTES => {

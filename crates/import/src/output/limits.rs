@@ -99,6 +99,7 @@ fn check_path(path: &str) -> Result<(), InvalidValue> {
 fn check_host(host: &str, kind: CheckKind) -> Result<(), InvalidValue> {
     match kind {
         CheckKind::Http => values::check_http_target(&format!("http://{host}/")),
+        CheckKind::Dns => values::check_dns_name(host),
         _ => values::parse_host_name(host).map(drop),
     }
 }

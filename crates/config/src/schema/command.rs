@@ -1,0 +1,97 @@
+//! Splits a command that is written as one text, and refuses one that only a shell would understand.
+
+use crate::diagnostics::Diagnostics;
+use crate::quote_yaml;
+
+const QUOTES: [char; 2] = ['"', '\''];
+const SHELLS: [&str; 4] = ["sh", "ash", "bash", "dash"];
+
+/// Returns the program and its arguments. Reports it if `text` expects a shell.
+pub(super) fn split(text: &str, path: &str, diagnostics: &mut Diagnostics) -> Vec<String> {
+    // A backslash continues a line.
+    let text = text.replace("\\\n", "");
+    let text = text.trim();
+
+    if let Some(problem) = explain_need_for_shell(text) {
+        diagnostics.add_problem(path, problem);
+    } else if let Some(sign) = text.chars().find(|c| "\"'`|&;<>$".contains(*c)) {
+        let warning = format!(
+            "no shell runs this command: it is split at spaces, and {sign} is passed on like a letter. Write a list, e.g. [logger, \"two words\"] or [sh, -c, \"a || b\"]"
+        );
+        diagnostics.add_warning(path, warning);
+    }
+
+    // With `>`, YAML has joined the lines already, and left their backslashes.
+    text.split_whitespace().filter(|word| *word != "\\").map(str::to_owned).collect()
+}
+
+/// Says why the command can't do what it seems to, and how to write it.
+fn explain_need_for_shell(text: &str) -> Option<String> {
+    let (why, flags) = if has_second_command(text) {
+        // With -e, each line must succeed.
+        ("its further lines would be arguments of the first program".to_owned(), "-ec")
+    } else if let Some(operator) = find_operator(text) {
+        (format!("{operator} would be an argument of the first program"), "-c")
+    } else if has_torn_script(text) {
+        ("the text in quotes would be split at its spaces".to_owned(), "-c")
+    } else {
+        return None;
+    };
+
+    let script = quote_yaml(text);
+    Some(format!("no shell runs this command, so {why}. Write a list: [sh, {flags}, {script}]"))
+}
+
+/// Returns true if a line doesn't just continue the one before it, as an option does.
+///
+/// Even with `>`, YAML keeps the line breaks before and after a line that is indented further.
+fn has_second_command(text: &str) -> bool {
+    let is_indented = |line: &str| line.starts_with(char::is_whitespace);
+    let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
+    lines
+        .windows(2)
+        .any(|pair| !is_indented(pair[0]) && !is_indented(pair[1]) && !pair[1].starts_with('-'))
+}
+
+/// Returns the first word outside quotes that joins two commands, or redirects one.
+fn find_operator(text: &str) -> Option<String> {
+    // Nothing is lost after a last semicolon, and `find -exec` needs one.
+    let unquoted = mask_quoted(text.trim_end_matches(';'));
+    unquoted.split_whitespace().find(|word| is_operator(word)).map(str::to_owned)
+}
+
+fn is_operator(word: &str) -> bool {
+    let has_only_signs = word.chars().all(|c| "&|;<>".contains(c));
+    // An option may end in any sign, as in `cut -d;`.
+    let ends_command =
+        !word.starts_with('-') && [";", "&&", "||"].iter().any(|end| word.ends_with(end));
+    let target = word.trim_start_matches(['1', '2', '&']).strip_prefix('>');
+    let redirects =
+        target.is_some_and(|target| target.is_empty() || target.starts_with(['/', '>', '&']));
+
+    has_only_signs || ends_command || redirects
+}
+
+/// Replaces each part in quotes by an ellipsis. A quote that isn't closed is an apostrophe.
+fn mask_quoted(text: &str) -> String {
+    let mut masked = String::new();
+    let mut rest = text;
+    while let Some(start) = rest.find(QUOTES) {
+        let (quote, after) = rest[start..].split_at(1);
+        masked += &rest[..start];
+        masked.push('…');
+        rest = after.split_once(quote).map_or(after, |(_quoted, after)| after);
+    }
+    masked + rest
+}
+
+/// Returns true for `sh -c 'a b'`, whose shell would only get `'a`.
+fn has_torn_script(text: &str) -> bool {
+    let words: Vec<&str> = text.split_whitespace().collect();
+    words.windows(3).any(|words| {
+        let is_shell = words[0].rsplit('/').next().is_some_and(|name| SHELLS.contains(&name));
+        let takes_script = words[1].starts_with('-') && words[1].ends_with('c');
+        let is_torn = words[2].starts_with(QUOTES) && !words[2][1..].contains(&words[2][..1]);
+        is_shell && takes_script && is_torn
+    })
+}

@@ -1,0 +1,8 @@
+nodes: [a:10.0.0.1, b:10.0.0.2]
+vip: 10.0.0.9
+healthCheck:
+  command: |
+    /bin/a
+    /bin/b
+hooks:
+  gained: /bin/a && /bin/b

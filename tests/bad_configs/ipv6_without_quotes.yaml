@@ -1,0 +1,6 @@
+nodes: [a:10.0.0.1, b:10.0.0.2]
+vip: 10.0.0.9
+loadBalancers:
+- listen: 80
+  backends:
+  - [fd00::70]:8080

@@ -1,0 +1,6 @@
+nodes: [a:10.0.0.1, b:10.0.0.2]
+vip: 10.0.0.9
+loadBalancers:
+- name: web
+  listen vip:80
+  backends: [b]
