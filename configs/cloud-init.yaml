@@ -10,7 +10,8 @@ write_files:
       vip: 192.168.0.100
   - path: /etc/kube-vip/secret
     permissions: "0600"
-    content: insert the output of `kube-vip sample secret` here
+    content: |
+      insert the output of `kube-vip sample secret` here
 runcmd:
-  # It downloads the binary, and runs `kube-vip install`.
-  - curl -fsSL URL/install.sh | sh
+  # It downloads the binary, and runs `kube-vip install`. The network may not work yet, so there are several attempts.
+  - for pause in 0 5 10 20 40 80; do sleep $pause; curl -fsSL -o /run/get-kube-vip.sh URL/install.sh && sh /run/get-kube-vip.sh && break; done || exit 1

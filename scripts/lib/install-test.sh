@@ -186,14 +186,19 @@ without_dbus() {
     ok 'a unit check without D-Bus names the cause, and its cure works'
 }
 
-# A wrong port stops the role at the first machine, with and without a health check.
+# The role fails if nobody serves. A bad change stops it at the first machine, and leaves nothing there.
 by_ansible() {
-    local check release=$box_home/release
+    local check before release=$box_home/release
     new_machines role1 role2
-    install -D "$BOX_SHARED/kube-vip" "$release/kube-vip-$(uname -m)"
-    (cd "$release" && sha256sum kube-vip-* >SHA256SUMS)
+    publish <"$BOX_SHARED/kube-vip"
     python3 -m http.server --bind 192.168.0.1 --directory "$release" 8090 &>/dev/null &
     wait_for 'the backend listens' 60 curl -sf -o /dev/null http://192.168.0.1:8090/
+
+    each on nft 'add table inet wall; add chain inet wall in { type filter hook input priority 0; }; add rule inet wall in tcp dport 10000 drop'
+    ! roll_out '' 8090 || fail 'the role has succeeded, although the nodes are cut off'
+    grep -q 'Down' "$box_home/log" || fail "$(<"$box_home/log")"
+    each on nft delete table inet wall
+    ok 'the role fails if no node serves'
 
     for check in 'healthCheck: tcp,' ''; do
         roll_out "$check" 8090 || fail "$(<"$box_home/log")"
@@ -206,6 +211,38 @@ by_ansible() {
         wait_for 'clients are served again' 10 curl -sf -m 2 -o /dev/null "http://$vip/"
         settled "the role stops at a wrong port, and goes back (${check:-no health check})"
     done
+
+    before=$(describe_installation role1)
+    ! secret_number=8 roll_out '' 8090 || fail 'the role has rolled out a secret that cuts a node off'
+    is_rolled_back 'a refused secret' 'no other node has the new secret'
+
+    publish <<<$'#!/bin/sh\necho no good >&2; exit 1'
+    ! roll_out '' 8090 || fail "the role has rolled out a binary that doesn't run"
+    is_rolled_back "a binary that doesn't run" 'no good'
+
+    on role1 cat /tmp/new/kube-vip | publish
+    ! roll_out '' 8091 || fail 'the role has rolled out a wrong port with a new binary'
+    is_rolled_back 'an upgrade that breaks the node' 'could serve before'
+    runs_build role1 old || fail 'the new binary still runs'
+
+    typed role2 'kube-vip uninstall --purge'
+    nothing_left role2
+}
+
+# Makes standard input the binary of the release.
+publish() {
+    install -D /dev/stdin "$release/kube-vip-$(uname -m)"
+    (cd "$release" && sha256sum kube-vip-* >SHA256SUMS)
+}
+
+describe_installation() { on "$1" sh -c "cksum /usr/local/bin/kube-vip /etc/kube-vip/secret $config $unit; stat -c %U:%G:%a /etc/kube-vip/secret"; }
+
+# is_rolled_back CHANGE REASON: the role has printed this text, and the first machine is as $before.
+is_rolled_back() {
+    grep -q "$2" "$box_home/log" || fail "$(<"$box_home/log")"
+    diff <(echo "$before") <(describe_installation role1) >&2 || fail "the role has left $1"
+    [[ $(on role1 ls /usr/local/bin) == kube-vip ]] || fail "the role has left a binary after $1"
+    settled "the role takes back $1"
 }
 
 # roll_out KEYS PORT: runs the role for a load balancer with these keys, and this port of its backend.
@@ -217,7 +254,7 @@ roll_out() {
   roles:
   - role: $here/configs/ansible/kube-vip
     kube_vip_url: http://192.168.0.1:8090
-    kube_vip_secret: "$(printf 'a%063d' 7)"
+    kube_vip_secret: "$(printf 'a%063d' "${secret_number:-7}")"
     kube_vip_config:
       vip: $vip
       nodes: ["role1:192.168.0.11", "role2:192.168.0.12"]

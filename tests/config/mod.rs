@@ -5,6 +5,7 @@
 mod addresses; // the VIPs
 mod balancers; // the keys of a load balancer and its backends
 mod check_lists; // a list in the `healthCheck` of a VIP
+mod cloud_init; // the file for a first boot
 mod command_line; // help, version and error messages
 mod commands; // commands that are written as one text
 mod files; // whole files: valid ones, invalid ones, those of 2020

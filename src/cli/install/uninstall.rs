@@ -28,6 +28,8 @@ const RELEASE_FILES: [&str; 6] = [
     "/usr/local/share/man/man8/kube-vip.8",
     "/usr/local/share/zsh/site-functions/_kube-vip",
 ];
+/// The Ansible role keeps its download, and during a play the previous binary.
+const ROLE_FILES: [&str; 2] = ["/usr/local/bin/kube-vip.new", "/usr/local/bin/kube-vip.old"];
 /// `systemctl enable` creates this link.
 const BOOT_LINK: &str = "/etc/systemd/system/multi-user.target.wants/kube-vip.service";
 
@@ -57,7 +59,7 @@ pub(in crate::cli) fn run(args: &UninstallArgs) -> Outcome {
     }
 
     // The binary goes last, so that this command can be typed again after a failure.
-    for file in RELEASE_FILES {
+    for file in RELEASE_FILES.into_iter().chain(ROLE_FILES) {
         remove(file)?;
     }
     remove(temporary_path(BINARY))?;
