@@ -192,7 +192,7 @@ fn fetch_files(
     }
 
     let known = match secret_file {
-        Some(file) => read_secret_file(file)?,
+        Some(file) => secret::read_secrets(Some(file))?.all,
         None => read_stored_secrets(old)?,
     };
     let mut files = try_secrets(node, &known, &id, args.witness)?;
@@ -314,11 +314,6 @@ fn secret_hint(node: IpAddr) -> String {
         "Type the one that `kube-vip init` printed on {node}. It is also in {} there. If that cluster has no secret, use `sudo kube-vip install -c FILE` instead",
         DEFAULT_SECRET_PATH
     )
-}
-
-fn read_secret_file(file: &Path) -> Result<Vec<ClusterSecret>, Failure> {
-    let text = std::fs::read_to_string(file).map_err(|e| OsError::for_file("read", file, e))?;
-    Ok(secret::parse_secrets(&text, "the secret")?)
 }
 
 /// Reads the secret from standard input.
