@@ -10,7 +10,7 @@ use kube_vip_control::protocol::{ControlCommand, ControlRequest, OutputFormat, R
 use kube_vip_control::socket::{self, ControlError};
 use kube_vip_node::error::NodeChangeError;
 use kube_vip_preflight as preflight;
-use kube_vip_sys::host;
+use kube_vip_sys::{host, pod};
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, IsTerminal};
 use std::os::unix::net::UnixStream;
@@ -62,7 +62,7 @@ fn choose_socket(running: &[PathBuf]) -> Result<PathBuf, Failure> {
 }
 
 fn explain_no_socket() -> String {
-    if host::is_pod() {
+    if pod::is_pod() {
         return "kube-vip hasn't started yet in this Pod. If that lasts, see `kubectl logs`"
             .to_owned();
     }
@@ -121,7 +121,7 @@ fn is_listed_as_listening(socket: &Path, table: &str) -> bool {
 pub(crate) fn send_command(file: Option<PathBuf>, command: ControlCommand) -> Outcome {
     let socket = find_socket(file.as_deref())?;
     let answer = socket::send_command(&socket, command)?;
-    Ok(print(&host::adapt_advice(&answer)))
+    Ok(print(&pod::adapt_advice(&answer)))
 }
 
 /// `node recover`: tells the running node to recover. If that node can't reach some others, the
@@ -186,7 +186,7 @@ fn choose_format(args: &StatusArgs) -> OutputFormat {
 
 /// Prints `text`, and returns the exit `code` unless printing fails.
 fn print_with_code(text: &str, code: u8) -> ProgramExit {
-    match print(&host::adapt_advice(text)) {
+    match print(&pod::adapt_advice(text)) {
         ProgramExit::Success => ProgramExit::from_code(code),
         exit => exit,
     }

@@ -7,7 +7,7 @@
 //! counted, and the count is logged as soon as writing works again.
 
 use kube_vip_sys::clock::{format_utc, wall_time};
-use kube_vip_sys::host::adapt_advice;
+use kube_vip_sys::pod::adapt_advice;
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::os::fd::AsFd;

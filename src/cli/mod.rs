@@ -6,10 +6,11 @@ mod check; // `check`
 mod compat; // translates all command lines that the help doesn't show
 mod control; // commands that ask or change the running node, such as `status` and `reload`
 mod drill; // `drill`
-mod files; // commands that print or create files: `sample` and `import`
+mod files; // `sample config`, `sample secret` and `import`
 mod flags; // translates between the documented flags and those that argh supports
 mod install; // `install` and `uninstall`
 mod logger; // writes the log
+mod manifests; // `sample manifest`
 mod setup; // `init` and `join`
 mod start; // `start` and `node cleanup`
 
@@ -74,7 +75,7 @@ pub fn main() -> ExitCode {
     let exit = run().unwrap_or_else(|failure| {
         // The problems of a configuration begin with their source, such as the name of the file.
         let prefix = if failure.is::<ConfigError>() { "" } else { "kube-vip: " };
-        eprintln!("{prefix}{}", kube_vip_sys::host::adapt_advice(&failure.to_string()));
+        eprintln!("{prefix}{}", kube_vip_sys::pod::adapt_advice(&failure.to_string()));
         ProgramExit::for_failure(&failure)
     });
     ExitCode::from(exit as u8)
@@ -127,7 +128,7 @@ fn run_command(command: CliCommand) -> Outcome {
         CliCommand::Uninstall(args) => install::uninstall(&args),
         CliCommand::Sample(sample) => match sample.what {
             SampleCommand::Config(args) => files::print_config(&args),
-            SampleCommand::Manifest(args) => files::print_manifest(&args),
+            SampleCommand::Manifest(args) => manifests::print_manifest(&args),
             SampleCommand::Secret(args) => files::create_secret(&args),
         },
         CliCommand::Init(args) => setup::run_init(&args),

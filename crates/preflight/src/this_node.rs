@@ -3,14 +3,14 @@
 use kube_vip_config::{
     CheckedFile, Config, ConfigError, ConfigOverrides, ResolvedConfig, check_file,
 };
-use kube_vip_sys::host;
+use kube_vip_sys::{directories, host, pod};
 use std::path::Path;
 
 /// Returns the overrides that come from the surroundings of this process, without command-line
 /// flags.
 pub fn environment() -> ConfigOverrides {
     ConfigOverrides {
-        is_pod: host::is_pod(),
+        is_pod: pod::is_pod(),
         node_name: Some(host::node_name()),
         ..ConfigOverrides::default()
     }
@@ -29,7 +29,8 @@ pub fn load(path: &Path, overrides: &ConfigOverrides) -> Result<ResolvedConfig, 
 /// # Errors
 /// None or several of the file's nodes are this machine.
 pub fn resolve_here(file: &CheckedFile) -> Result<ResolvedConfig, ConfigError> {
-    let mut resolved = file.resolve(&host::list_addresses(), host::state_directory().as_deref())?;
+    let mut resolved =
+        file.resolve(&host::list_addresses(), directories::state_directory().as_deref())?;
     if resolved.config.witness {
         use_home_directory(&mut resolved.config, file);
     }
@@ -39,13 +40,13 @@ pub fn resolve_here(file: &CheckedFile) -> Result<ResolvedConfig, ConfigError> {
 /// Moves a witness's control socket and default state directory into the user's home directory, if
 /// the user can't write to the usual places. This lets any user run a witness.
 fn use_home_directory(config: &mut Config, file: &CheckedFile) {
-    let Some(home) = host::user_state_directory() else { return };
+    let Some(home) = directories::user_state_directory() else { return };
     let directory = home.join(config.local.id.as_str());
 
-    if !host::can_write(&config.control_socket) {
+    if !directories::can_write(&config.control_socket) {
         config.control_socket = directory.join("control.sock");
     }
-    if !file.has_state_dir() && !host::can_write(&config.state_dir) {
+    if !file.has_state_dir() && !directories::can_write(&config.state_dir) {
         config.state_dir = directory;
     }
 }
@@ -59,7 +60,7 @@ pub fn awaits_node_address(file: &CheckedFile) -> bool {
         return false;
     }
 
-    let state_directory = host::state_directory();
+    let state_directory = directories::state_directory();
     // Assume each listed address in turn. If the state directory of that node exists here, this
     // machine has run as that node.
     listed.into_iter().any(|address| {

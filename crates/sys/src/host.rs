@@ -1,14 +1,12 @@
-//! This machine: its network interfaces, its name and its directories.
+//! This machine: its network interfaces, and its name.
 
 use super::netlink::{self, Netlink, Protocol, Request};
 use kube_vip_common::ip_network::{IpNet, is_single_address};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use nix::sys::socket::SockaddrStorage;
-use nix::unistd::{AccessFlags, access};
 use std::cmp::Reverse;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::path::{Path, PathBuf};
 
 /// A network interface with its addresses and ARP settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -310,30 +308,6 @@ fn find_by_alternative_name(name: &str) -> Option<u32> {
     netlink.list(request, |link| netlink::read_u32(link.body, INDEX_OFFSET)).ok()?.pop()
 }
 
-/// Returns true if this process runs in a Kubernetes Pod.
-pub fn is_pod() -> bool {
-    std::env::var_os("KUBERNETES_SERVICE_HOST").is_some()
-}
-
-/// Rewrites the commands in a message if this process runs in a Pod, which has no sudo or systemd.
-pub fn adapt_advice(text: &str) -> String {
-    const IN_A_POD: [(&str, &str); 5] = [
-        ("`sudo journalctl -eu kube-vip`", "`kubectl logs`"),
-        ("as a service: `sudo kube-vip install`", "`kubectl delete pod`"),
-        (", or replace it with `sudo kube-vip install -c FILE`", ""),
-        ("`sudo kube-vip ", "`kubectl -n NAMESPACE exec POD -- /kube-vip "),
-        ("`sudo ", "`"),
-    ];
-
-    let mut text = text.to_owned();
-    if is_pod() {
-        for (on_a_host, in_a_pod) in IN_A_POD {
-            text = text.replace(on_a_host, in_a_pod);
-        }
-    }
-    text
-}
-
 /// Returns this node's name: `$NODE_NAME`, which a Pod's manifest may set, or the hostname.
 pub fn node_name() -> String {
     match std::env::var("NODE_NAME") {
@@ -345,27 +319,6 @@ pub fn node_name() -> String {
 /// Returns the kernel's random identifier of the current boot.
 pub fn boot_id() -> Option<String> {
     read_proc("sys/kernel/random/boot_id")
-}
-
-/// Returns the first directory in `$STATE_DIRECTORY`, which systemd sets (systemd.exec(5)).
-pub fn state_directory() -> Option<PathBuf> {
-    let value = std::env::var("STATE_DIRECTORY").ok()?;
-    value.split(':').next().filter(|dir| dir.starts_with('/')).map(PathBuf::from)
-}
-
-/// Returns the user's state directory for this program (XDG Base Directory Specification).
-pub fn user_state_directory() -> Option<PathBuf> {
-    let base = match std::env::var_os("XDG_STATE_HOME") {
-        Some(configured) => PathBuf::from(configured),
-        None => PathBuf::from(std::env::var_os("HOME")?).join(".local/state"),
-    };
-    base.is_absolute().then(|| base.join("kube-vip"))
-}
-
-/// Returns true if this process can write to `directory`, or create it if it doesn't exist.
-pub fn can_write(directory: &Path) -> bool {
-    let existing = directory.ancestors().find(|dir| dir.is_dir());
-    existing.is_some_and(|dir| access(dir, AccessFlags::W_OK | AccessFlags::X_OK).is_ok())
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 
 pub mod capabilities;
 pub mod clock;
+pub mod directories;
 pub mod epoll;
 pub mod file;
 pub mod host;
@@ -12,6 +13,7 @@ pub mod ipc;
 pub mod name_lookup;
 pub mod netlink;
 pub mod packet;
+pub mod pod;
 pub mod process;
 pub mod programs; // runs hooks and the programs of health checks
 pub mod reactor; // waits for sockets and timers of a thread

@@ -9,6 +9,7 @@
 
 mod checks; // whether the unit would start
 mod outcome; // whether the node can still serve
+mod reload; // applies a configuration without a restart
 mod staged; // files that are written first, and put in place later
 mod systemd; // questions and commands for systemd
 mod uninstall;
@@ -17,26 +18,28 @@ mod units; // the unit files, and whether somebody has edited them
 mod wait; // waits for the cluster after a start
 
 pub(super) use checks::{assume_unit_user, check_unit_can_read};
+pub(super) use reload::{reload_and_judge, replace_config};
 pub(super) use systemd::has_unit;
 pub(super) use uninstall::run as uninstall;
 pub(super) use unit_secret::{find_secret_place, read_unit_secrets};
 pub(super) use units::lacks_permission;
 
 use super::args::{DEFAULT_CONFIG_PATH, InstallArgs};
-use super::control::{refuse_new_names, send_reload};
+use super::control::refuse_new_names;
 use super::files::share_with_unit;
 use super::{ExitError, Failure, Outcome, ProgramExit, print, version};
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::{join_with, to_printable};
-use kube_vip_config::{self as config, CheckedFile, Config, ResolvedConfig};
-use kube_vip_control::protocol::{ControlRequest, Reply};
-use kube_vip_control::socket::{self, ControlError};
+use kube_vip_config::{self as config, CheckedFile, Config};
+use kube_vip_control::protocol::ControlRequest;
+use kube_vip_control::socket;
 use kube_vip_preflight as preflight;
 use kube_vip_status::NodeStatus;
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::find_open_place;
 use nix::libc::{S_IRGRP, S_IROTH};
 use nix::unistd::{Gid, geteuid};
+use reload::{can_reload, reload};
 use staged::StagedFile;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -158,60 +161,6 @@ fn has_broken_node(before: Option<&NodeStatus>, config: &Config, way_back: &str)
         to_printable(&fault)
     );
     true
-}
-
-/// Reloads the running node with `config`, whose text has this `fingerprint`. Fails like [`install`]
-/// if that has left the node unable to serve. Otherwise says what is left to do on other nodes.
-pub(super) fn reload_and_judge(config: &Config, fingerprint: u64) -> Outcome {
-    let current = socket::query_node_status(&config.control_socket).ok();
-    let last_good = current.as_ref().and_then(|current| outcome::recall(current, config));
-    let before = last_good.or(current);
-
-    let exit = send_reload(&config.control_socket, Some(fingerprint))?;
-    let is_old =
-        |address| before.iter().flat_map(|old| &old.vips).any(|old| old.address == address);
-    if !config.vips.iter().all(|vip| is_old(vip.address)) {
-        wait::wait_for_holders(&config.control_socket);
-    }
-
-    let way_back = format!("undo the change in {}, and reload again", config.file.display());
-    if has_broken_node(before.as_ref(), config, &way_back) {
-        return Ok(ProgramExit::NoAnswer);
-    }
-
-    let outdated = socket::send_request(&config.control_socket, &ControlRequest::OutdatedPeers);
-    match outdated {
-        Ok(Reply::Done(advice)) if !advice.is_empty() => Ok(print(&advice)),
-        _ => Ok(exit),
-    }
-}
-
-/// Without systemd: replaces the configuration, and reloads the node if it runs.
-pub(super) fn replace_config(resolved: ResolvedConfig) -> Outcome {
-    let config = resolved.config.clone();
-    refuse_new_names(&config)?;
-    let before = socket::query_node_status(&config.control_socket).ok();
-    for warning in preflight::check_machine(resolved, None)?.warnings {
-        eprintln!("{warning}");
-    }
-
-    let old_text = fs::read(DEFAULT_CONFIG_PATH).ok().filter(|old| old != config.text.as_bytes());
-    if let Some(old_text) = &old_text {
-        StagedFile::write(OLD_CONFIG_PATH, old_text, 0o600)?.put_in_place()?;
-        StagedFile::write_like_old(DEFAULT_CONFIG_PATH, config.text.as_bytes())?.put_in_place()?;
-    }
-
-    if before.is_none() {
-        return Ok(print(&format!("Start kube-vip with: {}", start_command())));
-    }
-    if !can_reload(&config) {
-        return Ok(print("Restart kube-vip to apply the file."));
-    }
-    reload(&config, old_text.as_deref())?;
-
-    let way_back =
-        format!("run `sudo cp {OLD_CONFIG_PATH} {DEFAULT_CONFIG_PATH} && sudo kube-vip reload`");
-    report_outcome(before.as_ref(), &config, &way_back)
 }
 
 /// Installs the binary and the units. systemd doesn't start them before there is a configuration.
@@ -416,37 +365,6 @@ fn share_file(file: &Path, unit_group: Gid) -> io::Result<()> {
     let is_public = meta.mode() & S_IROTH != 0;
     let result = share_with_unit(file);
     if is_public { Ok(()) } else { result }
-}
-
-/// Returns false if the running node needs a restart to use the configuration, or doesn't answer.
-fn can_reload(config: &Config) -> bool {
-    match socket::send_request(&config.control_socket, &ControlRequest::PlanReload) {
-        Ok(Reply::NeedsRestart(keys)) => {
-            print(&format!("A change of {} needs a restart.", to_printable(&keys)));
-            false
-        }
-        Ok(_) => true,
-        // A restart must not force a change that the node refuses. `reload` will report the refusal.
-        Err(ControlError::Refused(_)) => true,
-        Err(_) => false,
-    }
-}
-
-/// Tells the running node to read the new configuration file. If the node refuses the change as
-/// harmful, the file gets its `old_text` back, so that no later restart forces the change.
-fn reload(config: &Config, old_text: Option<&[u8]>) -> Result<(), Failure> {
-    let fingerprint = config::text_fingerprint(&config.text);
-    let result = socket::send_reload(&config.control_socket, Some(fingerprint));
-
-    if let Err(ControlError::Refused(_)) = &result
-        && let Some(old_text) = old_text
-    {
-        print("Putting the previous configuration back.");
-        StagedFile::write_like_old(DEFAULT_CONFIG_PATH, old_text)?.put_in_place()?;
-    }
-    // The checks have printed the warnings already.
-    print(&result?.summary);
-    Ok(())
 }
 
 /// Says what clients will notice of a restart.

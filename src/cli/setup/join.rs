@@ -16,7 +16,7 @@ use kube_vip_common::secret::{self, ClusterSecret, DEFAULT_SECRET_PATH};
 use kube_vip_config::{self as config, CheckedFile, Config, DEFAULT_NODE_PORT, KeyOverride};
 use kube_vip_holds::NodeId;
 use kube_vip_preflight as preflight;
-use kube_vip_sys::host;
+use kube_vip_sys::{directories, host};
 use nix::sys::termios::{self, LocalFlags, SetArg};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
@@ -113,7 +113,7 @@ fn rename(from: &str, to: &str) -> Result<(), OsError> {
 
 /// Runs a witness in the foreground, with its files in the user's own directory.
 fn run_witness(args: &JoinArgs) -> Outcome {
-    let directory = host::user_state_directory()
+    let directory = directories::user_state_directory()
         .ok_or("can't find a directory for kube-vip's files. Set $HOME")?;
     let config_file = directory.join(WITNESS_CONFIG);
     let secret_file = directory.join(WITNESS_SECRET);

@@ -16,7 +16,7 @@ use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_config::Config;
 use kube_vip_keeper::kernel::route::Route;
 use kube_vip_preflight::{self as preflight, SecretPlace};
-use kube_vip_sys::host;
+use kube_vip_sys::directories;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::path::Path;
@@ -47,7 +47,7 @@ fn read_stored_secrets(config: Option<&Config>) -> Result<Vec<ClusterSecret>, Fa
 
 /// Returns an error if this machine can't be set up. Called first, before anybody has to wait.
 fn check_possible() -> Result<(), Failure> {
-    if !host::can_write(Path::new(CONFIG_DIRECTORY)) {
+    if !directories::can_write(Path::new(CONFIG_DIRECTORY)) {
         return Err(format!("can't write to {CONFIG_DIRECTORY}. Try it with sudo").into());
     }
     if install::can_install() {

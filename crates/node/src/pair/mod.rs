@@ -2,7 +2,7 @@
 //!
 //! The node with the smaller id tests the router, and makes the proposals.
 
-mod router_test; // whether the router may vote
+mod router_trial; // whether the router may vote
 
 use crate::context::Context;
 use crate::core::Input;

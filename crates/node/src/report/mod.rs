@@ -18,7 +18,7 @@ use kube_vip_status::{
     ChangeStatus, MachineStatus, NodeStatus, RaftRole, ReturnDelay, VipStatus, judge,
 };
 use kube_vip_sys::clock::wall_time;
-use kube_vip_sys::host::adapt_advice;
+use kube_vip_sys::pod::adapt_advice;
 use kube_vip_sys::runtime::now;
 use peers::Reports;
 pub(crate) use peers::own_report;
