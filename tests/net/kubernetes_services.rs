@@ -415,7 +415,7 @@ fn no_port_is_closed_at_an_address_of_the_machine() {
 }
 
 #[test]
-#[needs(Namespaces, NfTables)]
+#[needs(Namespaces, TableOwners)]
 fn status_names_the_modules_while_the_kernel_refuses_to_close_ports() {
     let host = Lab::new().host("n1");
 

@@ -90,7 +90,7 @@ pub(crate) fn this_program_inside(users: Users) -> Command {
     command
 }
 
-fn unshare(users: Users) -> Command {
+pub(crate) fn unshare(users: Users) -> Command {
     let mut command = Command::new("unshare");
     if users == Users::OnlyRoot {
         command.args(["--user", "--map-root-user"]);

@@ -16,6 +16,8 @@ pub enum Need {
     Root,
     /// nf_tables in the kernel, and nft(8).
     NfTables,
+    /// Tables that only their owner may change: `flags owner` in nft(8).
+    TableOwners,
     /// No QEMU between the program and the kernel. It lacks seccomp and some socket options,
     /// needs memory for each socket, and is many times slower.
     NoEmulator,
@@ -47,6 +49,7 @@ pub fn find_lack(needs: &[Need]) -> Option<Lack> {
         Need::Namespaces => lack_of_namespaces(users_for(needs)),
         Need::Root => lack_of_root(),
         Need::NfTables => lack_of_nf_tables(),
+        Need::TableOwners => lack_of_nf_tables().or_else(|| lack_of_table_owners(users_for(needs))),
         Need::NoEmulator => is_emulated().then(|| emulator_lacks("a machine without an emulator")),
         Need::Kubernetes => lack_of_nf_tables()
             .or_else(|| KUBERNETES_PROGRAMS.into_iter().find_map(lack_of_program)),
@@ -101,6 +104,20 @@ fn lack_of_nf_tables() -> Option<Lack> {
 
     let remedy = "use a kernel with CONFIG_NF_TABLES".to_owned();
     Some(Lack { what: "nf_tables".to_owned(), remedy, is_due_to_emulator: false })
+}
+
+fn lack_of_table_owners(users: Users) -> Option<Lack> {
+    let trial = ["nft", "add table ip trial { flags owner; }"];
+    if namespaces::unshare(users).args(trial).output().is_ok_and(|output| output.status.success()) {
+        return None;
+    }
+
+    let remedy = "use a newer kernel and a newer nft".to_owned();
+    Some(Lack {
+        what: "tables with an owner".to_owned(),
+        remedy,
+        is_due_to_emulator: is_emulated(),
+    })
 }
 
 fn emulator_lacks(what: &str) -> Lack {
