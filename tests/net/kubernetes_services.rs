@@ -415,6 +415,20 @@ fn no_port_is_closed_at_an_address_of_the_machine() {
 }
 
 #[test]
+#[needs(Namespaces, NfTables)]
+fn a_node_that_stops_leaves_no_port_closed_at_a_copy_of_a_vip() {
+    let host = Lab::new().host("n1");
+    host.sh("ip link add kube-ipvs0 type veth peer name unused");
+    host.sh(&format!("ip address add {FIRST}/32 dev kube-ipvs0"));
+    let node = start_with_saved_list(&host, &format!("{FIRST} fit 6:80\n"));
+    wait_until("ports are closed", MOVE, || host.sh("nft list tables").contains("_ports"));
+
+    assert!(node.stop(Signal::SIGTERM).success());
+    let tables = host.sh("nft list tables");
+    assert!(tables.contains("table arp kube-vip_") && !tables.contains("_ports"), "{tables}");
+}
+
+#[test]
 #[needs(Namespaces, TableOwners)]
 fn status_names_the_modules_while_the_kernel_refuses_to_close_ports() {
     let host = Lab::new().host("n1");

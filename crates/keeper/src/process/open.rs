@@ -15,7 +15,7 @@ use crate::locks::{SharedLocks, VipLocks};
 use crate::ownership::{KERNEL_WITH_OWNERS, OwnershipRecord, is_kernel_at_least};
 use crate::rules::{SPREAD_SUFFIX, table_name};
 use crate::shared_deadlines::SharedDeadlines;
-use crate::worker::{Job, Worker};
+use crate::worker::{Job, Remaining, Worker};
 use crate::{MAX_KEEPER_VIPS, cleanup, sandbox};
 use kube_vip_common::exit_notice::ExitSecret;
 use kube_vip_sys::capabilities::{self, CapabilitySet};
@@ -155,14 +155,18 @@ impl Keeper {
         }
         let vips_removed = self.run_until_exit();
 
-        // Delete the tables only if all VIPs are gone and no other interface has a copy of one.
-        // Otherwise the fence must keep them silent until the next start replaces the tables.
-        let deletes_tables = vips_removed && !self.rows.iter().any(|row| row.situation.has_copy);
+        let remaining = if !vips_removed {
+            Remaining::Vips
+        } else if self.rows.iter().any(|row| row.situation.has_copy) {
+            Remaining::Copies
+        } else {
+            Remaining::Nothing
+        };
         if self.exit.stopped {
             self.worker.jobs.push(Job::StopPassingOn);
         }
         thread::sleep(self.node_probe.needs_fence_until - clock::now());
-        self.worker.jobs.push(Job::Stop { deletes_tables });
+        self.worker.jobs.push(Job::Stop(remaining));
         if let Some(worker) = worker {
             let _ = worker.join();
         }
