@@ -205,6 +205,20 @@ fn a_left_vip_stays_while_a_route_needs_it() {
     wait_until("it goes without the route", secs(60), || !host.has(VIP4));
 }
 
+#[test]
+#[needs(Namespaces, Kubernetes)]
+fn a_left_vip_goes_whether_or_not_the_go_program_has_heeded_vip_cidr() {
+    let cluster = Kubernetes::start(&Lab::new(), 1);
+    let host = &cluster.hosts[0];
+    set_go_holder(&cluster, "n2", 600);
+    let _pod = start_pod(host, &format!("cp_enable=true\naddress={VIP4}\nvip_cidr=24"));
+
+    for length in [32, 24] {
+        host.sh(&format!("ip address add {VIP4}/{length} dev eth0"));
+        wait_until(&format!("the /{length} goes"), secs(60), || !host.has(VIP4));
+    }
+}
+
 /// The Lease would otherwise be renewed through the VIP that it decides about.
 #[test]
 #[needs(Namespaces)]

@@ -5,6 +5,7 @@ use crate::kernel::route::HostAddress;
 use crate::kernel::route_sources::is_route_source;
 use crate::left_vip::{LeftVipVerdict, find_left_vip};
 use crate::messages::{FromKeeper, LeftVipOrder};
+use kube_vip_common::ip_network::IpNet;
 use std::net::IpAddr;
 
 impl Keeper {
@@ -26,12 +27,15 @@ impl Keeper {
     fn inspect_left_vip(&mut self, vip: IpAddr) -> Result<HostAddress, LeftVipVerdict> {
         use LeftVipVerdict::{RouteSource, Unknown};
 
-        let network = *self.config.go_vips.iter().find(|go| go.addr() == vip).ok_or(Unknown)?;
         // A VIP has no row while another keeper has its lock.
         let row = self.find_row(vip).ok_or(Unknown)?;
         let interface_index = self.rows[row].ownership.interface_index;
 
         let addresses = self.host.route.addresses(vip.is_ipv6()).map_err(|_| Unknown)?;
+        let forms = self.config.go_vips.iter().filter(|form| form.addr() == vip);
+        let is_present = |form: &&IpNet| addresses.iter().any(|address| address.network == **form);
+        let network = *forms.clone().find(is_present).or(forms.last()).ok_or(Unknown)?;
+
         let address = find_left_vip(network, interface_index, &addresses)?;
         if is_route_source(vip).map_err(|_| Unknown)? {
             return Err(RouteSource);
