@@ -207,6 +207,61 @@ fn a_left_vip_stays_while_a_route_needs_it() {
 
 #[test]
 #[needs(Namespaces, Kubernetes)]
+fn a_left_vip_stays_while_the_api_server_answers_at_another_port() {
+    let cluster = Kubernetes::start(&Lab::new(), 1);
+    let host = &cluster.hosts[0];
+    cluster.kubectl_ok(&format!("apply -f {MANIFEST}"));
+    leave_vip(host);
+
+    let pod = start_pod(host, &format!("cp_enable=true\naddress={VIP4}\nport=6444"));
+    pod.wait_for_log("set `port` to 6443", secs(60));
+    never_within("the only server loses its VIP", secs(3), || (!has_left_vip(host)).then_some(()));
+
+    cluster.servers[0].signal(Signal::SIGKILL);
+    wait_until("a useless address goes", secs(60), || !host.has(VIP4));
+}
+
+#[test]
+#[needs(Namespaces, Kubernetes)]
+fn an_address_stays_while_it_is_the_internal_ip_of_the_node() {
+    let cluster = Kubernetes::start(&Lab::new(), 1);
+    let host = &cluster.hosts[0];
+    let set_internal_ips = |addresses: [Ipv4Addr; 2]| {
+        let entries = addresses.map(|ip| format!(r#"{{"type":"InternalIP","address":"{ip}"}}"#));
+        let patch = format!(r#"{{"status":{{"addresses":[{}]}}}}"#, entries.join(","));
+        cluster.kubectl_ok(&format!("patch node n1 --subresource=status --type=merge -p {patch}"));
+    };
+    leave_vip(host);
+    set_go_holder(&cluster, "n2", 600);
+
+    set_internal_ips([VIP4, host.ip4()]);
+    let pod = start_pod(host, &format!("cp_enable=true\naddress={VIP4}"));
+    pod.wait_for_log("because it may be the machine's own address", secs(60));
+    assert!(has_left_vip(host));
+
+    set_internal_ips([host.ip4(), VIP4]);
+    wait_until("it goes as a further address of the Node", secs(60), || !host.has(VIP4));
+}
+
+/// As in some clouds, the gateway is in no network, so the kernel sends from the first address.
+#[test]
+#[needs(Namespaces)]
+fn an_address_stays_while_the_default_route_uses_it() {
+    lab::node::use_program_with_kubernetes();
+    let host = Lab::new().host("n1");
+    leave_vip(&host);
+    let network_address = format!("{}/24 dev eth0", host.ip4());
+    host.sh(&format!("ip address del {network_address}; ip address add {network_address}"));
+    host.sh("ip route replace default via 172.31.1.1 dev eth0 onlink");
+
+    let variables = format!("cp_enable=true\naddress={VIP4}\nk8s_config_file=/dev/null");
+    let pod = start_pod(&host, &variables);
+    pod.wait_for_log("because it may be the machine's own address", secs(60));
+    assert!(has_left_vip(&host));
+}
+
+#[test]
+#[needs(Namespaces, Kubernetes)]
 fn a_left_vip_goes_whether_or_not_the_go_program_has_heeded_vip_cidr() {
     let cluster = Kubernetes::start(&Lab::new(), 1);
     let host = &cluster.hosts[0];

@@ -56,7 +56,7 @@ pub struct LeftVipFacts {
     pub own_server: OwnServerState,
     /// Only the left address keeps this node from holding the VIP.
     pub could_replace: bool,
-    /// The API server's port is open at the left address.
+    /// An API server listens at the left address.
     pub answers_at_vip: bool,
 }
 
@@ -76,7 +76,7 @@ impl LeftVipFacts {
     pub fn reason_to_remove(&self, now: Instant) -> Option<LeftVipReason> {
         let is_server_down = match self.own_server {
             OwnServerState::NotDown => false,
-            // A server may listen only at the VIP.
+            // A server may listen only at the VIP, or at another port than the configured one.
             OwnServerState::Closed => !self.answers_at_vip,
             // No holder would have lost its Lease in a shorter stall.
             OwnServerState::FailingSince(since) => now >= since + MAX_DURATION,

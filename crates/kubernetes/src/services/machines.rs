@@ -21,6 +21,15 @@ pub(crate) struct KubernetesNode {
     status: NodeStatus,
 }
 
+impl KubernetesNode {
+    /// Returns true if `address` is the first `InternalIP` of its IP version. Later ones may be VIPs.
+    pub(crate) fn has_internal_ip(&self, address: IpAddr) -> bool {
+        let internal = self.status.addresses.iter().filter(|entry| entry.r#type == "InternalIP");
+        let mut internal = internal.filter_map(|entry| entry.address.parse::<IpAddr>().ok());
+        internal.find(|first| first.is_ipv6() == address.is_ipv6()) == Some(address)
+    }
+}
+
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct NodeSpec {
