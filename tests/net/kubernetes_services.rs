@@ -416,16 +416,22 @@ fn no_port_is_closed_at_an_address_of_the_machine() {
 
 #[test]
 #[needs(Namespaces, NfTables)]
-fn a_node_that_stops_leaves_no_port_closed_at_a_copy_of_a_vip() {
+fn ports_at_a_copy_of_a_vip_stay_closed_for_a_restart_but_not_for_ever() {
     let host = Lab::new().host("n1");
     host.sh("ip link add kube-ipvs0 type veth peer name unused");
     host.sh(&format!("ip address add {FIRST}/32 dev kube-ipvs0"));
-    let node = start_with_saved_list(&host, &format!("{FIRST} fit 6:80\n"));
-    wait_until("ports are closed", MOVE, || host.sh("nft list tables").contains("_ports"));
+    let read_set = || host.sh(&format!("nft list set ip kube-vip_{VIP4}_ports vips || true"));
+    let are_closed_for_ever = || read_set().contains(&format!("{{ {FIRST} }}"));
+
+    let list = format!("{FIRST} fit 6:80\n");
+    let node = start_with_saved_list(&host, &list);
+    wait_until("ports are closed", MOVE, are_closed_for_ever);
 
     assert!(node.stop(Signal::SIGTERM).success());
-    let tables = host.sh("nft list tables");
-    assert!(tables.contains("table arp kube-vip_") && !tables.contains("_ports"), "{tables}");
+    assert!(read_set().contains(&format!("{FIRST} timeout 5m")), "{}", read_set());
+
+    let _node = start_with_saved_list(&host, &list);
+    wait_until("they no longer expire", MOVE, are_closed_for_ever);
 }
 
 #[test]
