@@ -192,6 +192,16 @@ fn a_server_that_recovers_during_a_failed_check_does_not_fail_only_at_the_vip() 
 }
 
 #[test]
+fn a_server_that_only_listens_on_the_vip_is_not_said_to_work_elsewhere() {
+    let vip = server_with("HTTP/1.1 503 X\r\n\r\n");
+    let check = HealthCheck { port: Some(vip.port()), ..http(None) };
+    let probe = build_vip_probe(vip.ip(), &check, [127, 0, 0, 2].into());
+
+    let outcome = reactor::block_on(probe.run_probe()).expect("epoll works");
+    assert_eq!(outcome, ProbeOutcome::BadAtVip("status 503 at the VIP".into()));
+}
+
+#[test]
 fn a_check_returns_what_is_wrong() {
     let http = http(Some("ok"));
     assert_eq!(
