@@ -27,7 +27,7 @@ pub struct Entry {
 pub enum Completeness {
     #[default]
     Complete,
-    /// Faults overlap, so figures may be wrong too. docs/troubleshooting.md names these limits.
+    /// Faults overlap, so figures may be wrong too. docs/limits.md names these limits.
     MayLackEvents,
 }
 

@@ -2,7 +2,7 @@
 //! has no clock and no sockets.
 //!
 //! A connection is *broken* when one side is gone. The other side, the *survivor*, still gets the
-//! data that has arrived for it. docs/load-balancing.md has these rules under "When one side is
+//! data that has arrived for it. docs/limits.md has these rules under "When one side is
 //! gone".
 //!
 //! A client is *abandoned* when its VIP has left this node, or the daemon stops. It then counts as
