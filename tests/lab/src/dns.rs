@@ -37,16 +37,21 @@ impl Dns {
     }
 
     fn serve(&self, socket: &UdpSocket) {
-        let mut question = [0; 512];
-        while let Ok((length, from)) = socket.recv_from(&mut question) {
+        let mut buffer = [0; 512];
+        while let Ok((length, from)) = socket.recv_from(&mut buffer) {
+            let datagram = &buffer[..length];
+            let Some(question) = find_question(datagram) else {
+                panic!("{from} has sent {length} bytes that are no DNS query: {datagram:02x?}");
+            };
+
             self.asked.fetch_add(1, Ordering::SeqCst);
-            if self.ignores_ipv6.load(Ordering::SeqCst) && !wants_ipv4(&question) {
+            if self.ignores_ipv6.load(Ordering::SeqCst) && !wants_ipv4(question) {
                 continue;
             }
 
             let answer = self.answer.lock().expect("not poisoned").clone();
             if let Some(addresses) = answer {
-                reply(socket, from, &question[..length], &addresses);
+                reply(socket, from, question, &addresses);
             }
         }
     }
@@ -73,27 +78,25 @@ impl Dns {
     }
 }
 
-/// Returns the offset after the header, the name, and the question's type and class.
-fn question_end(question: &[u8]) -> usize {
+/// Returns the start of a query: the header, the name, and the question's type and class.
+fn find_question(datagram: &[u8]) -> Option<&[u8]> {
     const HEADER_LEN: usize = 12;
     const TYPE_AND_CLASS_LEN: usize = 4;
 
-    let name_len =
-        question[HEADER_LEN..].iter().position(|&byte| byte == 0).expect("a name ends") + 1;
-    HEADER_LEN + name_len + TYPE_AND_CLASS_LEN
+    let name_len = datagram.get(HEADER_LEN..)?.iter().position(|&byte| byte == 0)? + 1;
+    datagram.get(..HEADER_LEN + name_len + TYPE_AND_CLASS_LEN)
 }
 
 /// Returns true if the question has the type A and the class IN.
 fn wants_ipv4(question: &[u8]) -> bool {
-    question[..question_end(question)].ends_with(&[0, 1, 0, 1])
+    question.ends_with(&[0, 1, 0, 1])
 }
 
 /// Replies as in RFC 1035 section 4.1: the question, followed by an A record for each address.
 /// Queries for other types get no records.
 fn reply(socket: &UdpSocket, to: SocketAddr, question: &[u8], addresses: &[Ipv4Addr]) {
-    let end = question_end(question);
     let records = if wants_ipv4(question) { addresses } else { &[] };
-    let mut reply = question[..end].to_vec();
+    let mut reply = question.to_vec();
     reply[2..4].copy_from_slice(&[0x81, 0x80]); // a reply, recursion available, no error
     reply[6..12].copy_from_slice(&[0, records.len() as u8, 0, 0, 0, 0]);
     for address in records {
