@@ -132,10 +132,6 @@ impl Scene {
         if costs {
             self.calm = self.writes();
         }
-        // Earlier versions need other permissions than the manifests grant.
-        self.cluster.kubectl_ok(
-            "create clusterrolebinding all --clusterrole=cluster-admin --serviceaccount=kube-system:kube-vip",
-        );
         for host in self.cluster.hosts.iter().chain([&self.client]) {
             host.sh("ip route add 10.99.0.0/16 dev eth0");
         }

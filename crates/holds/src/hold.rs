@@ -81,6 +81,5 @@ pub struct Departure {
     /// delay of two messages.
     pub ago: Duration,
     /// The last proof that the VIP was served is older than `ago` by this time.
-    #[serde(default)]
     pub unproven: Duration,
 }

@@ -102,7 +102,6 @@ pub struct FileFacts {
     /// Tells which node has the newer file, if they differ.
     pub changed_at: ChangeTimes,
     /// The command that has applied the file found that the node could no longer serve.
-    #[serde(default)]
     pub is_blamed: bool,
 }
 
@@ -135,7 +134,6 @@ pub struct NodeReport {
     /// For how long the node has had each VIP that it holds.
     pub held_secs: BTreeMap<IpAddr, u64>,
     /// The VIPs that have left the node, until their next holder has had time to ask.
-    #[serde(default)]
     pub ended_holds: BTreeMap<IpAddr, crate::history::EndedHold>,
 }
 
