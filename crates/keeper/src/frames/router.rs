@@ -71,7 +71,7 @@ fn layout(is_ipv6: bool) -> Layout {
 ///
 /// The pattern checks the IP addresses. The sender's MAC address wouldn't be enough, because
 /// packets that the router forwards from other networks have the router's MAC address too.
-pub(crate) fn reply_pattern(entry: &RouterEntry) -> FramePattern {
+pub fn reply_pattern(entry: &RouterEntry) -> FramePattern {
     let Layout { ethertype, reply_type, icmp_start } = layout(entry.lock.is_ipv6());
 
     let mut pattern = FramePattern::default();
@@ -158,7 +158,7 @@ pub(crate) fn build_confirmation(mac: MacAddress, entry: RouterEntry) -> Option<
 }
 
 /// Returns the reply in a frame, if it matches one of these [patterns](reply_pattern).
-pub(crate) fn parse_router_reply(frame: &[u8], patterns: &[FramePattern]) -> Option<RouterReply> {
+pub fn parse_router_reply(frame: &[u8], patterns: &[FramePattern]) -> Option<RouterReply> {
     let frame = without_trailer(frame);
     if !patterns.iter().any(|pattern| pattern.matches(frame)) {
         return None;
