@@ -17,7 +17,7 @@ jobs:
         steps: >-
           ${{ fromJSON(github.event_name == 'schedule'
           && '["msrv", "fuzz", "simulations", "build nemesis", "systemd", "build cluster", "build upgrade", "sizes release", "qemu", "aarch64", "armv7"]'
-          || '["format shell rules samples", "clippy", "rustdoc", "dependencies", "check-armv7", "build plans managers demo docs", "build tests", "readme"]') }}
+          || '["format shell rules samples", "clippy unused", "rustdoc", "dependencies", "check-armv7", "build plans managers demo docs", "build tests", "readme"]') }}
     steps:
       - uses: actions/checkout@v4
         with: {fetch-depth: 0} # the test of upgrades builds the latest release

@@ -2,13 +2,15 @@
 //! panic nor contradict itself. `scripts/fuzz` runs them.
 #![no_main]
 
+mod import;
+#[path = "../../crates/keeper/src/frames/invariants.rs"]
+mod invariants;
 #[path = "../../crates/cluster/tests/consensus/world.rs"]
 #[allow(dead_code)]
 mod world;
 
 use kube_vip_balancer::health;
 use kube_vip_cluster::consensus::ConsensusRequest;
-use kube_vip_status::history::History;
 use kube_vip_cluster::peers::PeerMessage;
 use kube_vip_cluster::peers::frame::{self, FrameBody, MAX_FRAME_BYTES};
 use kube_vip_cluster::peers::noise::{Cipher, Offers, accept_offer};
@@ -20,6 +22,8 @@ use kube_vip_holds::{
     Candidate, CandidateInput, CandidateOutput, Fitness, HoldEvent, HoldInput, Instant, MAX_LEASE,
     Members, Offer, RunId, Timing, Voter, VoterInput, VoterOutput,
 };
+use kube_vip_keeper::frames; // for `invariants`
+use kube_vip_status::history::History;
 use libfuzzer_sys::fuzz_target;
 use std::path::Path;
 use std::sync::LazyLock;
@@ -33,6 +37,8 @@ static TARGET: LazyLock<fn(&[u8])> =
         Ok("history") => history,
         Ok("holds") => holds,
         Ok("datagrams") => datagrams,
+        Ok("import") => import::import,
+        Ok("neighbours") => neighbours,
         Ok("log") => log,
         Ok("yaml") => yaml,
         other => panic!("no such target: {other:?}"),
@@ -128,10 +134,10 @@ fn holds(data: &[u8]) {
         now += time(u64::from(choice & !1));
         let from = id(if choice & 1 == 0 { "b" } else { "c" });
         match message {
-            PeerMessage::Candidate(it) => voter.handle(VoterInput::Message(from, it), now),
-            PeerMessage::Heartbeat(it) => voter.handle(VoterInput::Heartbeat(from, it), now),
-            PeerMessage::Voter(it) => candidate.handle(CandidateInput::Message(from, it), now),
-            PeerMessage::Ack(it) => candidate.handle(CandidateInput::Ack(from, it), now),
+            PeerMessage::Candidate(bid) => voter.handle(VoterInput::Message(from, bid), now),
+            PeerMessage::Heartbeat(beat) => voter.handle(VoterInput::Heartbeat(from, beat), now),
+            PeerMessage::Voter(vote) => candidate.handle(CandidateInput::Message(from, vote), now),
+            PeerMessage::Ack(ack) => candidate.handle(CandidateInput::Ack(from, ack), now),
             PeerMessage::Facts(_) | PeerMessage::Clients(_) => {}
             PeerMessage::History(_) if choice & 2 == 0 => voter.handle(VoterInput::Saved, now),
             PeerMessage::History(_) => {
@@ -179,6 +185,12 @@ fn datagrams(data: &[u8]) {
         assert_eq!(encoding::decode(&encoded).ok(), Some(message));
     }
     CIPHER.with(|cipher| assert_eq!(cipher.open_datagram(data), None));
+}
+
+/// ARP, neighbour discovery and the router's replies: any bytes, and a valid frame that they change.
+fn neighbours(data: &[u8]) {
+    invariants::check(data);
+    invariants::check(&invariants::changed_sample(data));
 }
 
 /// One member repeats earlier messages with changes. Afterwards all members must agree on the same
