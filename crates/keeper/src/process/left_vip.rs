@@ -32,9 +32,9 @@ impl Keeper {
         let interface_index = self.rows[row].ownership.interface_index;
 
         let addresses = self.host.route.addresses(vip.is_ipv6()).map_err(|_| Unknown)?;
-        let forms = self.config.go_vips.iter().filter(|form| form.addr() == vip);
+        let mut forms = self.config.go_vips.iter().filter(|form| form.addr() == vip);
         let is_present = |form: &&IpNet| addresses.iter().any(|address| address.network == **form);
-        let network = *forms.clone().find(is_present).or(forms.last()).ok_or(Unknown)?;
+        let network = *forms.clone().find(is_present).or(forms.next_back()).ok_or(Unknown)?;
 
         let address = find_left_vip(network, interface_index, &addresses)?;
         if is_route_source(vip).map_err(|_| Unknown)? {
