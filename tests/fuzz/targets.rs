@@ -6,7 +6,7 @@ mod import;
 #[path = "../../crates/keeper/src/frames/invariants.rs"]
 mod invariants;
 #[path = "../../crates/cluster/tests/consensus/world.rs"]
-#[allow(dead_code)]
+#[allow(dead_code, clippy::unwrap_used)]
 mod world;
 
 use kube_vip_balancer::health;
