@@ -5,6 +5,7 @@
 //!   backends ─────────────▶ checker.rs ──▶ probe.rs: connects, sends, receives
 //!   a VIP ──▶ vip.rs ─────▶ (one task      └─▶ protocol.rs (pure): what to send, and is the
 //!                            per check)                            response good?
+//!                              ├──────────▶ slots.rs: how many run at once
 //!                              └──────────▶ rise_fall.rs (pure): does the state change?
 //! ```
 //!
@@ -15,13 +16,13 @@ mod client;
 mod probe;
 mod protocol;
 mod rise_fall;
+mod slots;
 #[cfg(test)]
 mod tests;
 #[cfg(feature = "https")]
 mod tls;
 mod vip;
 
-pub(crate) use checker::count_check_slots;
 pub use checker::{
     CheckSubject, CheckedBackendId, FindingCallback, HealthChecker, HealthFinding, RequestedCheck,
 };
@@ -29,5 +30,6 @@ pub use client::{ClientPort, visit_balancer};
 pub(crate) use probe::describe_io_error;
 pub use protocol::judge_response;
 pub(crate) use protocol::{DNS_HEADER_BYTES, DNS_RESPONSE_FLAG};
+pub(crate) use slots::count_check_slots;
 pub(crate) use vip::build_vip_probe;
 pub use vip::probe_vips_once;

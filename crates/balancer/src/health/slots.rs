@@ -1,0 +1,204 @@
+//! Limits how many checks run at once: in all, as programs, and at one server.
+
+use super::probe::{HealthProbe, ProbeOutcome};
+use kube_vip_config::{MAX_PARALLEL_CHECKS, MAX_VIPS};
+use kube_vip_sys::clock::{Instant, now};
+use kube_vip_sys::reactor::sleep_until;
+use smol::future::{or, pending};
+use smol::lock::{Semaphore, SemaphoreGuard};
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// A server seems to hang if it passes no check for a check's timeout divided by this.
+const SILENCE_DIVISOR: u32 = 8;
+
+/// Returns how many checks of one checker run at once, besides programs, in a process with `max_fds`
+/// file descriptors.
+///
+/// A check that hangs keeps its place until its timeout, so there should be one for each: `dns`, `tcp`
+/// and `http` at all VIPs. More silent backends could fill the kernel's table of 1,024 neighbours.
+pub(crate) fn count_check_slots(max_fds: usize) -> usize {
+    (max_fds / 16).clamp(MAX_PARALLEL_CHECKS, 3 * MAX_VIPS)
+}
+
+/// The places of one checker.
+pub(super) struct CheckSlots {
+    for_sockets: Semaphore,
+    /// Programs have slots of their own, so that those that wait delay no other check.
+    for_programs: Semaphore,
+    servers: RefCell<HashMap<SocketAddr, Rc<ServerQueue>>>,
+}
+
+/// What a check knows of its server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Urgency {
+    /// A failure would be news.
+    InUse,
+    KnownDown,
+}
+
+impl CheckSlots {
+    pub(super) fn new(count: usize) -> Self {
+        Self {
+            for_sockets: Semaphore::new(count),
+            for_programs: Semaphore::new(MAX_PARALLEL_CHECKS),
+            servers: RefCell::default(),
+        }
+    }
+
+    /// Waits for a place, and keeps it while `run` runs.
+    pub(super) async fn run_in_slot(
+        &self,
+        probe: &HealthProbe,
+        urgency: Urgency,
+        run: impl Future<Output = ProbeOutcome>,
+    ) -> ProbeOutcome {
+        if probe.check.is_program() {
+            let _slot = self.for_programs.acquire().await;
+            return run.await;
+        }
+
+        let server = self.servers.borrow_mut().entry(server_of(probe)).or_default().clone();
+        let _turn = server.wait_for_turn(probe.check.timeout, urgency).await;
+        let _slot = self.for_sockets.acquire().await;
+
+        let outcome = run.await;
+        if outcome == ProbeOutcome::Good {
+            server.passed_at.set(now());
+        }
+        outcome
+    }
+
+    /// Forgets the servers at which no check runs or waits.
+    pub(super) fn forget_idle_servers(&self) {
+        self.servers.borrow_mut().retain(|_, server| Rc::strong_count(server) > 1);
+    }
+}
+
+/// The checks of all VIPs reach this machine, so only their ports tell servers apart.
+fn server_of(probe: &HealthProbe) -> SocketAddr {
+    let address = probe.node_address.unwrap_or(probe.to.ip());
+    SocketAddr::new(address, probe.to.port())
+}
+
+/// The checks of one server. If all of them asked at once, they might wait in its queue until their
+/// timeout, although it works.
+struct ServerQueue {
+    turns: Semaphore,
+    passed_at: Cell<Instant>,
+}
+
+impl Default for ServerQueue {
+    fn default() -> Self {
+        Self { turns: Semaphore::new(MAX_PARALLEL_CHECKS), passed_at: Cell::default() }
+    }
+}
+
+impl ServerQueue {
+    /// Returns `None` if the check goes without a turn, because the server seems to hang. Once a check
+    /// has found that out, it takes turns again, so that the server can recover.
+    async fn wait_for_turn(
+        &self,
+        timeout: Duration,
+        urgency: Urgency,
+    ) -> Option<SemaphoreGuard<'_>> {
+        let give_up = async {
+            match urgency {
+                Urgency::InUse => self.wait_for_silence(timeout / SILENCE_DIVISOR).await,
+                Urgency::KnownDown => pending().await,
+            }
+            None
+        };
+        or(async { Some(self.turns.acquire().await) }, give_up).await
+    }
+
+    async fn wait_for_silence(&self, length: Duration) {
+        let mut since = now();
+        loop {
+            sleep_until(since + length).await;
+            if self.passed_at.get() <= since {
+                return;
+            }
+            since = self.passed_at.get();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kube_vip_config::HealthCheck;
+    use kube_vip_sys::reactor::{block_on, sleep};
+    use smol::future::poll_once;
+
+    const SHORT: Duration = Duration::from_millis(40);
+    const LONG: Duration = Duration::from_secs(3600);
+
+    fn vip_probe(number: usize, port: u16, timeout: Duration) -> HealthProbe {
+        HealthProbe {
+            check: HealthCheck { timeout, ..HealthCheck::default() },
+            to: ([10, 0, 1, number as u8], port).into(),
+            node_address: Some([10, 0, 0, 1].into()),
+            proxy_version: None,
+        }
+    }
+
+    /// Runs `test` while checks that never end have all turns at port 80.
+    fn with_full_server(test: impl AsyncFnOnce(&CheckSlots)) {
+        let slots = CheckSlots::new(4 * MAX_PARALLEL_CHECKS);
+        let probes: Vec<_> = (0..MAX_PARALLEL_CHECKS).map(|n| vip_probe(n, 80, LONG)).collect();
+        let hang = |probe| Box::pin(slots.run_in_slot(probe, Urgency::InUse, pending()));
+        let mut hanging: Vec<_> = probes.iter().map(hang).collect();
+
+        let run = async {
+            for check in &mut hanging {
+                assert_eq!(poll_once(check).await, None);
+            }
+            test(&slots).await;
+        };
+        block_on(run).expect("epoll works");
+    }
+
+    /// Returns true if a check runs within the time `wait`.
+    async fn runs(
+        slots: &CheckSlots,
+        probe: HealthProbe,
+        urgency: Urgency,
+        wait: Duration,
+    ) -> bool {
+        let check = slots.run_in_slot(&probe, urgency, async { ProbeOutcome::Good });
+        let timeout = async {
+            sleep(wait).await;
+            false
+        };
+        or(async { check.await == ProbeOutcome::Good }, timeout).await
+    }
+
+    #[test]
+    fn the_vips_take_turns_at_one_server() {
+        with_full_server(async |slots| {
+            assert!(!runs(slots, vip_probe(200, 80, LONG), Urgency::InUse, SHORT).await);
+            assert!(runs(slots, vip_probe(200, 81, LONG), Urgency::InUse, SHORT).await);
+        });
+    }
+
+    #[test]
+    fn only_a_check_that_may_find_a_failure_skips_the_queue_of_a_silent_server() {
+        with_full_server(async |slots| {
+            assert!(runs(slots, vip_probe(200, 80, SHORT), Urgency::InUse, 100 * SHORT).await);
+            assert!(!runs(slots, vip_probe(200, 80, SHORT), Urgency::KnownDown, SHORT).await);
+        });
+    }
+
+    #[test]
+    fn no_check_skips_the_queue_of_a_server_that_still_answers() {
+        with_full_server(async |slots| {
+            let probe = vip_probe(200, 80, SHORT);
+            slots.servers.borrow()[&server_of(&probe)].passed_at.set(now() + LONG);
+            assert!(!runs(slots, probe, Urgency::InUse, SHORT).await);
+        });
+    }
+}
