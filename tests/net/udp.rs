@@ -119,6 +119,22 @@ impl Client {
 }
 
 #[test]
+#[needs(Namespaces, Root, NoEmulator)]
+fn a_client_goes_on_after_another_program_has_closed_its_session() {
+    let lab = Lab::new();
+    let server = [lab.host("s1")];
+    session_server(&server[0]);
+    let cluster = cluster(&lab, PORT, &server, "balance: sourceHash");
+    let holder = &cluster.nodes[cluster.wait_settled()];
+    let mut client = Client::new(&cluster.client, 1);
+    client.greet();
+
+    let closed = holder.host.sh("ss --kill --udp --all --numeric");
+    assert!(closed.contains(&format!("{}:{PORT}", server[0].ip4())), "{closed}");
+    client.ask();
+}
+
+#[test]
 #[needs(Namespaces)]
 fn sessions_survive_a_move_of_their_address() {
     let lab = Lab::new();
