@@ -187,6 +187,20 @@ fn a_node_that_only_one_file_has_dropped_still_counts_in_a_failover() {
     wait_until("another node has the VIP", secs(30), || here.has_vip() || dropped.has_vip());
 }
 
+#[test]
+#[needs(Namespaces)]
+fn a_half_done_removal_does_not_block_other_changes() {
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| config.own_file = true);
+    let holder = cluster.wait_settled();
+    let [here, dropped] = [1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
+    edit_all([here], |text| without_node(text, dropped.id()));
+
+    cluster.nodes[holder].host.power_off();
+    dropped.host.power_off();
+    wait_until("the quorum is gone", secs(30), || !here.wait_status().quorum);
+    here.reload_with(|text| text + "drainTimeout: 7s\n").expect("`nodes` is the same");
+}
+
 /// The node with the old file would still accept the old machine, which has the same vote.
 #[test]
 #[needs(Namespaces)]

@@ -20,6 +20,11 @@ impl SettingsDigest {
         Self { version: env!("CARGO_PKG_VERSION").to_owned(), keys }
     }
 
+    /// Returns true if `key` is known to have the same value in both digests.
+    pub fn agrees_on(&self, key: &str, other: &Self) -> bool {
+        self.version == other.version && self.keys.get(key) == other.keys.get(key)
+    }
+
     /// Returns the keys that both digests contain with different hashes, sorted. Returns no keys if
     /// the digests come from different versions of kube-vip.
     pub fn differences(&self, other: &Self) -> Vec<&str> {

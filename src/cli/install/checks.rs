@@ -107,13 +107,12 @@ pub(super) fn check_would_start(file: &CheckedFile) -> Result<Config, Failure> {
 /// restarts for a new binary or unit, and might not understand the new file anyway.
 fn check_cluster_allows(config: &Config, secrets: &[ClusterSecret]) -> Result<(), Failure> {
     let Ok(status) = socket::query_node_status(&config.control_socket) else { return Ok(()) };
-    node_change::check_node_change(&status, config)?;
+    let Some(facts) = &status.machine.facts else { return Ok(()) };
+    node_change::check_node_change(&status, &facts.files.settings, config)?;
 
     // Some node has to be the first to use a secret.
-    let replaces_secrets = status.machine.facts.as_ref().is_some_and(|facts| {
-        let is_same = facts.files.secrets_fingerprint == Some(secret::fingerprint(secrets));
-        facts.files.has_secret() && !secrets.is_empty() && !is_same
-    });
+    let is_same = facts.files.secrets_fingerprint == Some(secret::fingerprint(secrets));
+    let replaces_secrets = facts.files.has_secret() && !secrets.is_empty() && !is_same;
     if replaces_secrets && node_change::would_cut_off(&status, secrets) {
         return Err(ReloadError::OtherSecret.into());
     }

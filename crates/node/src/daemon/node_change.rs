@@ -5,6 +5,7 @@
 
 use crate::error::NodeChangeError;
 use kube_vip_cluster::peers::joining::find_secret_mismatches;
+use kube_vip_common::digest::SettingsDigest;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_config::Config;
 use kube_vip_holds::NodeId;
@@ -13,12 +14,18 @@ use kube_vip_status::{MachineStatus, NodeStatus, VipStatus};
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-/// Checks whether the node with this `status` can apply the `nodes` of a `new` configuration now.
+/// Checks whether the node with this `status` and the `old` settings can apply the `nodes` of a
+/// `new` configuration now.
 ///
 /// # Errors
 /// The change would harm a connected peer, or needs a quorum.
-pub fn check_node_change(status: &NodeStatus, new: &Config) -> Result<(), NodeChangeError> {
-    if !status.are_nodes_listed {
+pub fn check_node_change(
+    status: &NodeStatus,
+    old: &SettingsDigest,
+    new: &Config,
+) -> Result<(), NodeChangeError> {
+    // The status can't show this: it still has the peers that an earlier reload has dropped.
+    if !status.are_nodes_listed || old.agrees_on("nodes", &new.digest) {
         return Ok(());
     }
 

@@ -103,7 +103,7 @@ impl Daemon {
         let LoadedFile { runnable, changed_at } = self.read_file(checked_fingerprint).await?;
         let Runnable { config: new, secrets, warnings } = runnable;
 
-        check_node_change(&node_status(&self.node), &new)
+        check_node_change(&node_status(&self.node), &running.digest, &new)
             .map_err(|error| in_file(&running, error.into()))?;
         let mut changes =
             diff::list_changes(&running, &new).map_err(|error| in_file(&running, error.into()))?;
@@ -153,7 +153,7 @@ impl Daemon {
     /// Says whether a reload could apply the file, or only a restart.
     pub(super) async fn check_reload(&self) -> Result<Reply, ReloadError> {
         let new = self.read_file(None).await?.runnable.config;
-        check_node_change(&node_status(&self.node), &new)?;
+        check_node_change(&node_status(&self.node), &self.config().digest, &new)?;
         match diff::list_changes(&self.config(), &new) {
             Ok(_) => Ok(Reply::Ready),
             Err(diff::NeedsRestart(keys)) => Ok(Reply::NeedsRestart(keys)),
