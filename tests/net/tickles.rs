@@ -271,6 +271,30 @@ fn a_former_holder_learns_of_a_client_that_uses_its_port_again() {
 
 #[test]
 #[needs(Namespaces, NfTables)]
+fn a_client_with_one_port_is_known_after_a_move_there_and_back() {
+    let cluster = start_cluster(&Lab::new(), 2, "");
+    let first = wait_holder(&cluster);
+    let second = cluster.nodes.iter().find(|node| node.id() != first.id()).expect("a standby");
+    cluster.client.sh("echo 40000 40000 > /proc/sys/net/ipv4/ip_local_port_range");
+    let service = listen(&first.host, 2049);
+
+    let connection = Waiting::open(&service, &cluster.client, (VIP4, 2049));
+    wait_known(&cluster, first, 1);
+    assert!(first.hand_over(&[&VIP4.to_string()]).success);
+    connection.wait_reset();
+    drop(connection);
+    second.wait_for_log("tickling 1 clients", PATIENCE);
+
+    let earlier_log = second.log().len();
+    wait_until("the VIP may go back", PATIENCE, || second.hand_over(&[&VIP4.to_string()]).success);
+    let _connection = Waiting::open(&service, &cluster.client, (VIP4, 2049));
+    wait_until("the standby learns of it", PATIENCE, || {
+        second.log()[earlier_log..].contains("the peers have 1 connections")
+    });
+}
+
+#[test]
+#[needs(Namespaces, NfTables)]
 fn a_restarted_standby_learns_the_clients_and_resets_them_after_a_handover() {
     let cluster = start_cluster(&Lab::new(), 3, "");
     let holder = wait_holder(&cluster);

@@ -36,6 +36,9 @@ pub(super) struct ClientList {
     held: Vec<IpAddr>,
     /// The VIPs that have left, each with the end of its [`LINGER_TIME`].
     lingering: BTreeMap<IpAddr, Instant>,
+    /// The VIPs that have come back since the last list. A holder in between has forgotten their
+    /// connections, so they are reported again.
+    returned: BTreeSet<IpAddr>,
     reported: BTreeSet<ClientConnection>,
     next_list: Instant,
     /// The kernel had far more connections than fit on the last list.
@@ -55,7 +58,7 @@ impl ClientList {
         for vip in self.held.iter().filter(|vip| held.binary_search(vip).is_err()) {
             self.lingering.insert(*vip, linger_end);
         }
-        self.lingering.retain(|vip, _| held.binary_search(vip).is_err());
+        self.returned.extend(held.iter().filter(|vip| self.lingering.remove(vip).is_some()));
         self.held = held;
     }
 
@@ -157,7 +160,10 @@ impl ClientList {
         list: &BTreeSet<ClientConnection>,
     ) -> io::Result<()> {
         let closed: Vec<_> = self.reported.difference(list).copied().collect();
-        let opened: Vec<_> = list.difference(&self.reported).copied().collect();
+        let is_news = |connection: &&ClientConnection| {
+            !self.reported.contains(connection) || self.returned.contains(&connection.vip.ip())
+        };
+        let opened: Vec<_> = list.iter().filter(is_news).copied().collect();
         let closed =
             closed.chunks(CONNECTIONS_PER_MESSAGE).map(|part| ConnectionNews::Closed(part.into()));
         let opened =
@@ -167,6 +173,7 @@ impl ClientList {
             send_message(daemon, &ClientsReport::News(news.clone()))?;
             news.apply_to(&mut self.reported);
         }
+        self.returned.clear();
 
         if self.is_requested {
             send_message(daemon, &ClientsReport::Listed)?;
