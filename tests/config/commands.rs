@@ -28,6 +28,7 @@ fn a_command_that_may_expect_a_shell_gets_a_warning() {
         ("grep -E a|b /etc/x", true),
         ("cut -d; -f1 /etc/x", true),
         ("find /run -exec ls {} ;", true),
+        ("find /run -exec ls {} ; -quit", true),
         ("sh -c '/bin/a'", true),
     ] {
         for key in KEYS {
@@ -47,6 +48,13 @@ fn a_command_that_needs_a_shell_is_refused_with_a_list_that_works() {
         (r#"printf %s 'a "b\' | tr a ü | tail -c 3"#, r#""b\"#),
         ("echo a ; echo b", "a\nb\n"),
         ("echo a; echo b", "a\nb\n"),
+        ("echo -n; echo b", "b\n"),
+        ("echo a&&echo b", "a\nb\n"),
+        ("false ||echo b", "b\n"),
+        ("echo a |tr a b", "b\n"),
+        ("echo a| tr a b", "b\n"),
+        ("sh -e -c 'echo a'", "a\n"),
+        ("|\n    echo a\n      echo b\n    echo c", "a\nb\nc\n"),
         ("echo a &", "a\n"),
         ("echo a > /dev/null", ""),
         ("echo a >/dev/null", ""),
@@ -60,7 +68,7 @@ fn a_command_that_needs_a_shell_is_refused_with_a_list_that_works() {
     ] {
         for key in KEYS {
             let error = load(&file(key, command), &[]).expect_err(command);
-            let (_, list) = error.split_once("Write a list: ").expect(&error);
+            let (_, list) = error.split_once("Otherwise write: ").expect(&error);
 
             let words = words(list);
             let done = Command::new(&words[0]).args(&words[1..]).output().expect("sh starts");
@@ -75,7 +83,6 @@ fn one_command_may_have_several_lines() {
         "|\n    a -b c",
         "\n    a\n    -b\n    c",
         ">\n    a\n    -b\n    c",
-        ">\n    a\n      -b\n    c",
         ">-\n    a -b\n      c",
         "|\n    a\n    -b c",
         "|\n    a \\\n    -b \\\n    c",

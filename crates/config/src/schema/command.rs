@@ -39,37 +39,43 @@ fn explain_need_for_shell(text: &str) -> Option<String> {
     };
 
     let script = quote_yaml(text);
-    Some(format!("no shell runs this command, so {why}. Write a list: [sh, {flags}, {script}]"))
+    Some(format!(
+        "no shell runs this command, so {why}. If that is meant, list its words: [program, \"a word\"]. Otherwise write: [sh, {flags}, {script}]"
+    ))
 }
 
-/// Returns true if a line doesn't just continue the one before it, as an option does.
-///
-/// Even with `>`, YAML keeps the line breaks before and after a line that is indented further.
+/// Returns true if a line doesn't just continue the one before it, as an indented one or an option does.
 fn has_second_command(text: &str) -> bool {
-    let is_indented = |line: &str| line.starts_with(char::is_whitespace);
-    let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).collect();
-    lines
-        .windows(2)
-        .any(|pair| !is_indented(pair[0]) && !is_indented(pair[1]) && !pair[1].starts_with('-'))
+    let mut further_lines = text.lines().skip(1).filter(|line| !line.trim().is_empty());
+    further_lines.any(|line| !line.starts_with(|c: char| c.is_whitespace() || c == '-'))
 }
 
 /// Returns the first word outside quotes that joins two commands, or redirects one.
 fn find_operator(text: &str) -> Option<String> {
     // Nothing is lost after a last semicolon, and `find -exec` needs one.
     let unquoted = mask_quoted(text.trim_end_matches(';'));
-    unquoted.split_whitespace().find(|word| is_operator(word)).map(str::to_owned)
+    let mut words = unquoted.split_whitespace().peekable();
+
+    while let Some(word) = words.next() {
+        // No command begins with an option, so the sign in `cut -d; -f1` is an argument.
+        let is_before_option = words.peek().is_some_and(|next| next.starts_with('-'));
+        let is_last = words.peek().is_none();
+        let separates = word.ends_with([';', '|']) && !is_before_option && !is_last;
+        if separates || is_operator(word) {
+            return Some(word.to_owned());
+        }
+    }
+    None
 }
 
 fn is_operator(word: &str) -> bool {
-    let has_only_signs = word.chars().all(|c| "&|;<>".contains(c));
-    // An option may end in any sign, as in `cut -d;`.
-    let ends_command =
-        !word.starts_with('-') && [";", "&&", "||"].iter().any(|end| word.ends_with(end));
+    let joins = word.contains("&&") || word.contains("||");
+    let begins_pipe = word.strip_prefix('|').is_some_and(|program| !program.is_empty());
     let target = word.trim_start_matches(['1', '2', '&']).strip_prefix('>');
     let redirects =
         target.is_some_and(|target| target.is_empty() || target.starts_with(['/', '>', '&']));
 
-    has_only_signs || ends_command || redirects
+    joins || begins_pipe || redirects || ["&", "<", "<<", "<<<"].contains(&word)
 }
 
 /// Replaces each part in quotes by an ellipsis. A quote that isn't closed is an apostrophe.
@@ -87,11 +93,13 @@ fn mask_quoted(text: &str) -> String {
 
 /// Returns true for `sh -c 'a b'`, whose shell would only get `'a`.
 fn has_torn_script(text: &str) -> bool {
-    let words: Vec<&str> = text.split_whitespace().collect();
-    words.windows(3).any(|words| {
-        let is_shell = words[0].rsplit('/').next().is_some_and(|name| SHELLS.contains(&name));
-        let takes_script = words[1].starts_with('-') && words[1].ends_with('c');
-        let is_torn = words[2].starts_with(QUOTES) && !words[2][1..].contains(&words[2][..1]);
-        is_shell && takes_script && is_torn
+    let is_shell = |word: &str| word.rsplit('/').next().is_some_and(|name| SHELLS.contains(&name));
+    let from_shell: Vec<&str> =
+        text.split_whitespace().skip_while(|word| !is_shell(word)).collect();
+
+    from_shell.windows(2).any(|words| {
+        let takes_script = words[0].starts_with('-') && words[0].ends_with('c');
+        let is_torn = words[1].starts_with(QUOTES) && !words[1][1..].contains(&words[1][..1]);
+        takes_script && is_torn
     })
 }
