@@ -297,8 +297,9 @@ fn a_node_may_be_called_null() {
 #[test]
 fn each_quoted_text_is_read_back() {
     let words = ["null", "Null", "~", "no", "1.10", "0x1F", "-", "--", "-1", ".inf", "/a", "a: b"];
-    for word in words.into_iter().chain(["a,b", "a #b", "\"'\\", "\r\n\t\u{1b}", "ü\u{a0}\u{2028}"])
-    {
+    let numbers = ["1e5", "007", "1234567e8901", "12345678901234567890123"];
+    let signs = ["a,b", "a #b", "\"'\\", "\r\n\t\u{1b}", "ü\u{a0}\u{2028}"];
+    for word in words.into_iter().chain(numbers).chain(signs) {
         let quoted = kube_vip_config::quote_yaml(word);
         let text = format!("nodes: a\nvip: 10.0.0.9\nhooks: {{gained: [a, {quoted}]}}");
         assert_eq!(load(&text, &[]).expect(word).vips[0].hooks.gained, ["a", word]);

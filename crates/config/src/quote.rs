@@ -19,7 +19,10 @@ fn is_plain(text: &str) -> bool {
     let word = text.strip_prefix('-').unwrap_or(text);
     let is_simple = word.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '/')
         && word.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '/'));
-    is_simple && !KEYWORDS.iter().any(|keyword| text.eq_ignore_ascii_case(keyword))
+    let is_keyword = KEYWORDS.iter().any(|keyword| text.eq_ignore_ascii_case(keyword));
+    // The parser would round it. The name of a container can look like that: `1234567e8901`.
+    let is_huge_number = word.parse().is_ok_and(|number: f64| number >= i64::MAX as f64);
+    is_simple && !is_keyword && !is_huge_number
 }
 
 /// Writes a character for a YAML scalar in double quotes.
