@@ -297,6 +297,13 @@ install_refused() {
     on refuse1 systemd-run --quiet systemd-socket-activate -l 8080 true
     wait_for 'the port is taken' 10 on refuse1 grep -q :1F90 /proc/net/tcp6
     write_single refuse1 /tmp/bad.yaml 'loadBalancers: [{listen: 8080, backends: ["192.168.0.70:80"]}]'
+    is_refused refuse1 "$try" "can't listen on"
+    on refuse1 sh -c "cp /tmp/bad.yaml $config; systemctl restart kube-vip; $try" &>/dev/null || true
+    runs_build refuse1 new || fail 'a port that was taken before has stopped an upgrade'
+    directory=/tmp/old typed refuse1 './kube-vip install -c config.yaml'
+    ok 'a taken port stops an upgrade if it is new'
+
+    write_single refuse1 /tmp/bad.yaml 'statusPage: 8080'
     pid=$(keeper refuse1)
     ! on refuse1 kube-vip install -c /tmp/bad.yaml &>/dev/null && is refuse1 MainPID "$pid" || fail 'install has forced a refused change'
     on refuse1 cmp "$config" /tmp/old/config.yaml || fail 'the refused file is still in place'

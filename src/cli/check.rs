@@ -9,10 +9,13 @@ use kube_vip_cluster::peers::{PeerSockets, joining};
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_common::text::join_all;
-use kube_vip_config::{self as config, CheckedFile, Config, HolderChoice, STATE_ROOT};
+use kube_vip_config::{
+    self as config, BalancerConfig, CheckedFile, Config, HolderChoice, STATE_ROOT,
+};
 use kube_vip_control::socket;
 use kube_vip_keeper::find_foreign_vips;
 use kube_vip_preflight::{self as preflight, Runnable, SecretPlace, describe_conflict};
+use kube_vip_status::BalancerStatus;
 use kube_vip_sys::capabilities::{self, CapabilitySet};
 use kube_vip_sys::host;
 use kube_vip_sys::programs::{LauncherRights, ProgramLauncher};
@@ -215,17 +218,10 @@ impl Findings<'_> {
     }
 
     fn check_balancer_ports(&mut self, config: &Config) {
-        if config.witness {
-            return;
-        }
-
         let status = socket::query_node_status(&config.control_socket);
         let running = status.map(|status| status.machine.balancers).unwrap_or_default();
-        let vips: Vec<IpAddr> = config.vips.iter().map(|vip| vip.address).collect();
         for wanted in &config.balancers {
-            let port = format!(":{}", wanted.port);
-            let is_own_port = running.iter().any(|own| own.listen.ends_with(&port));
-            if !is_own_port && let Some(problem) = balancer::find_listen_problem(wanted, &vips) {
+            if let Some(problem) = find_port_problem(wanted, config, &running) {
                 self.warn(&problem);
             }
         }
@@ -256,6 +252,21 @@ impl Findings<'_> {
             self.warn(&format!("{}: {reason}", config.remotes[index].id));
         }
     }
+}
+
+/// Returns why a load balancer can't open its port, unless one of the `running` ones has that.
+pub(super) fn find_port_problem(
+    wanted: &BalancerConfig,
+    config: &Config,
+    running: &[BalancerStatus],
+) -> Option<String> {
+    let port = format!(":{}", wanted.port);
+    if config.witness || running.iter().any(|own| own.listen.ends_with(&port)) {
+        return None;
+    }
+
+    let vips: Vec<IpAddr> = config.vips.iter().map(|vip| vip.address).collect();
+    balancer::find_listen_problem(wanted, &vips)
 }
 
 /// Returns the ports that this machine's DNS server needs in `redirect`, for the first VIP that lacks any.

@@ -4,7 +4,7 @@
 
 use super::{BINARY, UNIT_USER, find_secret_place, has_unit_user, is_this_binary, systemd, units};
 use crate::cli::args::DEFAULT_CONFIG_PATH;
-use crate::cli::check::{check_no_foreign_vip, check_port_and_state};
+use crate::cli::check::{check_no_foreign_vip, check_port_and_state, find_port_problem};
 use crate::cli::files::list_directory;
 use crate::cli::{ExitError, Failure, ProgramExit};
 use kube_vip_common::secret::{self, ClusterSecret, DEFAULT_SECRET_PATH};
@@ -13,6 +13,7 @@ use kube_vip_control::socket;
 use kube_vip_node::error::ReloadError;
 use kube_vip_node::node_change;
 use kube_vip_preflight::{self as preflight, Runnable, UntrustedFile};
+use kube_vip_status::NodeStatus;
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::{find_open_place, quote_path};
 use nix::libc::{S_IXGRP, S_IXOTH};
@@ -95,7 +96,7 @@ pub(super) fn check_would_start(file: &CheckedFile) -> Result<Config, Failure> {
     if has_usual_unit && !units::lifts_sandbox(&config) {
         check_programs_visible(&config)?;
     }
-    check_cluster_allows(&config, &secrets)?;
+    check_node_allows(&config, &secrets)?;
 
     for warning in warnings {
         eprintln!("{warning}");
@@ -103,10 +104,12 @@ pub(super) fn check_would_start(file: &CheckedFile) -> Result<Config, Failure> {
     Ok(config)
 }
 
-/// Refuses what the running node would refuse for the sake of its cluster. It isn't asked if it
-/// restarts for a new binary or unit, and might not understand the new file anyway.
-fn check_cluster_allows(config: &Config, secrets: &[ClusterSecret]) -> Result<(), Failure> {
+/// Refuses what the running node would refuse. It isn't asked if it restarts for a new binary or
+/// unit, and might not understand the new file anyway.
+fn check_node_allows(config: &Config, secrets: &[ClusterSecret]) -> Result<(), Failure> {
     let Ok(status) = socket::query_node_status(&config.control_socket) else { return Ok(()) };
+    check_new_ports(config, &status)?;
+
     let Some(facts) = &status.machine.facts else { return Ok(()) };
     node_change::check_node_change(&status, &facts.files.settings, config)?;
 
@@ -115,6 +118,24 @@ fn check_cluster_allows(config: &Config, secrets: &[ClusterSecret]) -> Result<()
     let replaces_secrets = facts.files.has_secret() && !secrets.is_empty() && !is_same;
     if replaces_secrets && node_change::would_cut_off(&status, secrets) {
         return Err(ReloadError::OtherSecret.into());
+    }
+    Ok(())
+}
+
+/// Refuses a load balancer that gets a port which another program has.
+fn check_new_ports(config: &Config, status: &NodeStatus) -> Result<(), Failure> {
+    let running = &status.machine.balancers;
+    for wanted in &config.balancers {
+        // If its port is taken already, or the forwarder hangs, a restart makes nothing worse.
+        let exists = status.vips.iter().any(|vip| vip.balancers.contains(&wanted.name));
+        let listens = running.iter().any(|own| own.name == wanted.name && !own.listen.is_empty());
+        if exists && !listens {
+            continue;
+        }
+
+        if let Some(problem) = find_port_problem(wanted, config, running) {
+            return refuse(format!("{}: {problem}", config.file.display()));
+        }
     }
     Ok(())
 }
