@@ -28,7 +28,7 @@ fn main() {
         let script = format!("{}/.cargo/no-unwind-tables.ld", variable("CARGO_MANIFEST_DIR"));
         println!("cargo::rustc-link-arg-bins=--script={script}");
         println!("cargo::rustc-link-arg-bins=--icf=all"); // merges identical functions
-        if variable("TARGET") == "x86_64-unknown-linux-musl" && has_new_musl() {
+        if variable("TARGET") == "x86_64-unknown-linux-musl" {
             println!("cargo::rustc-link-arg-bins=--pack-dyn-relocs=relr");
         }
     }
@@ -68,13 +68,4 @@ fn watch_revision() {
 fn git(args: &[&str]) -> Option<String> {
     let output = Command::new("git").arg("--no-optional-locks").args(args).output().ok()?;
     output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
-}
-
-/// Returns true if the musl that comes with Rust can start a program with packed relocations. That
-/// needs musl 1.2.4, and Rust 1.95 is known to have it.
-fn has_new_musl() -> bool {
-    let rustc = std::env::var("RUSTC").unwrap_or_default();
-    let output = Command::new(rustc).arg("--version").output();
-    let version = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
-    version.ok().and_then(|text| text.split('.').nth(1)?.parse().ok()) >= Some(95)
 }

@@ -16,7 +16,7 @@ jobs:
       matrix:
         steps: >-
           ${{ fromJSON(github.event_name == 'schedule'
-          && '["msrv", "fuzz", "simulations", "build nemesis", "systemd", "build cluster", "build upgrade", "sizes release", "qemu", "aarch64", "armv7"]'
+          && '["fuzz", "simulations", "build nemesis", "systemd", "build cluster", "build upgrade", "sizes release", "qemu", "aarch64", "armv7"]'
           || '["format shell rules samples", "clippy unused", "rustdoc", "dependencies", "check-armv7", "build plans managers demo docs", "build tests", "readme"]') }}
     steps:
       - uses: actions/checkout@v4

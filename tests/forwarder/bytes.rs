@@ -138,7 +138,7 @@ fn two_thousand_connections_of_random_size_arrive_intact() {
             let (pattern, left, rig) = (pattern.clone(), left.clone(), &rig);
             scope.spawn(move || {
                 let mut random = fastrand::Rng::with_seed(worker);
-                while left.fetch_update(SeqCst, SeqCst, |n| n.checked_sub(1)).is_ok() {
+                while left.try_update(SeqCst, SeqCst, |n| n.checked_sub(1)).is_ok() {
                     let longest = [10, 1000, 70_000, 400_000][random.usize(..4)];
                     check_echo(
                         &pattern,

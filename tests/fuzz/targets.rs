@@ -199,7 +199,7 @@ fn log(data: &[u8]) {
     let mut world = World::new();
     world.start("abc", "abc");
     agrees_on_more(&mut world);
-    for change in data.chunks_exact(6).take(16) {
+    for change in data.as_chunks::<6>().0.iter().take(16) {
         let (_, to, mut bytes) = world.frame(change[0].into());
         for pair in change[2..].chunks(2) {
             let at = usize::from(pair[0]) % bytes.len();

@@ -521,7 +521,7 @@ fn clients_may_arrive_on_a_second_interface_in_the_same_network() {
     };
     send_to(&cluster.client, VIP4, 1);
     send_to(&cluster.nodes[0].host, cluster.nodes[1].host.ip4(), 2);
-    for node in [b'2', b'3'] {
+    for node in *b"23" {
         let open = || Session::open(&cluster.client, (VIP4, PORT));
         wait_for("it gets clients", secs(20), || open().filter(|session| session.node == node));
     }

@@ -121,8 +121,8 @@ fn the_successor_dies_just_before_it_is_needed() {
 #[test]
 fn the_successor_reaches_no_quorum() {
     let mut world = scene((6, 5));
-    for voter in 2..5 {
-        world.paths[voter][5] = CUT;
+    for from_voter in &mut world.paths[2..5] {
+        from_voter[5] = CUT;
     }
     world.run_for(2 * SECOND);
     world.set_offer(5, FIRST, Some(Offer { handover: 1, ..FIT }));
@@ -198,8 +198,8 @@ fn one_of_three_machines_is_off_and_5_percent_are_lost_for_two_hours() {
 fn only_the_connections_carry_heartbeats() {
     let mut world = scene((3, 3));
     world.repeats_over_streams = true;
-    for voter in 1..3 {
-        world.paths[0][voter].drops_datagrams = true;
+    for to_voter in &mut world.paths[0][1..3] {
+        to_voter.drops_datagrams = true;
     }
     world.run_for(60 * SECOND);
     expect_releases(&world, 0);

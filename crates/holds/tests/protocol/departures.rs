@@ -86,8 +86,8 @@ fn the_only_holder_was_frozen_and_its_heartbeat_overtakes_its_bid() {
         world.random = Random::new(seed);
         world.freeze(0, 10 * SECOND);
         world.run_for(10 * SECOND - MS);
-        for voter in 1..3 {
-            world.paths[0][voter].stalls_streams = true;
+        for to_voter in &mut world.paths[0][1..3] {
+            to_voter.stalls_streams = true;
         }
         world.run_for(100 * MS);
         world.heal_network();
@@ -181,9 +181,9 @@ fn a_voter_knows_the_holder_again_after_its_session_has_expired() {
 fn the_heartbeats_of_a_deaf_holder_do_not_prove_that_it_serves() {
     let mut world = scene((3, 3));
     let deaf_since = world.now;
-    for voter in 1..3 {
-        world.paths[voter][0].drops_datagrams = true;
-        world.paths[voter][0].stalls_streams = true;
+    for from_voter in &mut world.paths[1..3] {
+        from_voter[0].drops_datagrams = true;
+        from_voter[0].stalls_streams = true;
     }
     world.run_for(2 * SECOND);
 

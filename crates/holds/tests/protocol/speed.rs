@@ -68,8 +68,8 @@ fn three_idle_nodes_send_12_datagrams_for_each_heartbeat() {
 #[test]
 fn a_node_that_hears_no_quorum_repeats_no_faster_than_eight_times() {
     let mut world = scene((3, 3));
-    for voter in 1..3 {
-        world.paths[voter][0].drops_datagrams = true;
+    for from_voter in &mut world.paths[1..3] {
+        from_voter[0].drops_datagrams = true;
     }
     world.run_for(2 * SECOND);
     world.tally = Default::default();

@@ -113,8 +113,8 @@ fn the_holders_port_returns_last_after_a_reboot_of_the_switch() {
 #[test]
 fn a_deaf_holder_does_not_hope_for_ever() {
     for mut world in clusters(3) {
-        for other in 1..3 {
-            world.paths[other][0].drops_datagrams = true;
+        for from_other in &mut world.paths[1..3] {
+            from_other[0].drops_datagrams = true;
         }
         world.run_for(3200 * MS);
         assert!(world.holder(FIRST).is_some_and(|holder| holder != 0), "too slow");
@@ -124,8 +124,8 @@ fn a_deaf_holder_does_not_hope_for_ever() {
 #[test]
 fn a_holder_that_stops_after_its_deadline_hands_over_at_once() {
     for mut world in clusters(3) {
-        for other in 1..3 {
-            world.paths[other][0].drops_datagrams = true;
+        for from_other in &mut world.paths[1..3] {
+            from_other[0].drops_datagrams = true;
         }
         while world.holder(FIRST).is_some() {
             world.run_for(MS);
