@@ -25,10 +25,8 @@ struct Delay {
 }
 
 /// How long a start keeps checking whether this machine can run its configuration.
-const PATIENCE: Delay = Delay {
-    file_name: "start-patience",
-    range: Duration::from_secs(15)..=Duration::from_secs(600),
-};
+const PATIENCE: Delay =
+    Delay { file_name: "start-patience", range: Duration::from_secs(15)..=Duration::from_mins(10) };
 /// The pause before a start, if the last one has passed that check and then failed.
 const PAUSE: Delay =
     Delay { file_name: "start-pause", range: Duration::from_secs(2)..=Duration::from_secs(60) };

@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn each_thing_is_logged_once_and_their_number_is_limited() {
-        let log_once = LogOnce::repeating(Duration::from_secs(600), 3);
+        let log_once = LogOnce::repeating(Duration::from_mins(10), 3);
         let at = |secs| Instant::default() + Duration::from_secs(secs);
         let events = [
             (0, 'a'),

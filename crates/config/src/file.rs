@@ -72,7 +72,7 @@ fn decode_text(bytes: Vec<u8>) -> Result<String, ConfigProblem> {
     }
 
     // Every line is valid, so nothing is replaced.
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(String::from_utf8_lossy_owned(bytes))
 }
 
 fn read_problem(error: &std::io::Error) -> ConfigProblem {

@@ -273,7 +273,7 @@ async fn read_request_head(mut stream: &AsyncFd<TcpStream>) -> io::Result<String
 
         let is_complete = head.windows(END_OF_HEAD.len()).any(|bytes| bytes == END_OF_HEAD);
         if is_complete || head.len() >= MAX_PAGE_REQUEST_BYTES {
-            return Ok(String::from_utf8_lossy(&head).into_owned());
+            return Ok(String::from_utf8_lossy_owned(head));
         }
     }
 }

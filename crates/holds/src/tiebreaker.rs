@@ -169,7 +169,7 @@ impl Router {
     /// With the default lease of the nodes, the wait for the lock ends before the holder's session does.
     pub const MAX_LEASE: Duration = Duration::from_secs(2);
     /// A router keeps its vote while it fails its tests for no longer than this.
-    const REBOOT_TIME: Duration = Duration::from_secs(120);
+    const REBOOT_TIME: Duration = Duration::from_mins(2);
     /// No router gets more than 500 reads a second.
     const MIN_LEASE: Duration = Duration::from_millis(10);
     /// Routers that limit pings allow a burst first. Two trials outlast that.

@@ -25,7 +25,7 @@ use std::time::Duration;
 /// A node remembers at most this many connections of all its peers together.
 const MAX_KNOWN: usize = 4 * MAX_CONNECTIONS;
 /// How long the connections of a lost peer wait for a new holder.
-const ORPHAN_LIFETIME: Duration = Duration::from_secs(3600);
+const ORPHAN_LIFETIME: Duration = Duration::from_hours(1);
 /// Changes within this time are handled together.
 const PAUSE: Duration = Duration::from_millis(50);
 /// A long list must not delay the bids and grants on a new connection.

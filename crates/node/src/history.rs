@@ -45,7 +45,7 @@ fn collecting_time(origin: Origin) -> Duration {
 }
 
 /// A repeated outage is logged this often, and saved hardly more often. A crash loop must not wear out an SD card.
-const REPEAT_INTERVAL: Duration = Duration::from_secs(3600);
+const REPEAT_INTERVAL: Duration = Duration::from_hours(1);
 /// How many repeated outages are remembered for [`REPEAT_INTERVAL`].
 const MAX_LOGGED_REPEATS: usize = 64;
 

@@ -32,7 +32,7 @@ pub const MAX_SPREAD_VIPS: usize = 32;
 /// Maximum number of ports of one VIP that all nodes serve.
 pub const MAX_SPREAD_PORTS: usize = 16;
 /// The longest time that a node waits for its connections when it drains.
-pub const MAX_DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
+pub const MAX_DRAIN_TIMEOUT: Duration = Duration::from_hours(1);
 /// The seed of the hash. All nodes use this one, so that they agree about the slot of a client.
 pub const HASH_SEED: u32 = 0x6b76;
 

@@ -16,7 +16,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 /// The longest wait for the first verdicts of the health checks.
-const CHECKS_TIMEOUT: Duration = Duration::from_secs(120);
+const CHECKS_TIMEOUT: Duration = Duration::from_mins(2);
 /// A new fault only counts if it lasts this long. A service may start together with kube-vip.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

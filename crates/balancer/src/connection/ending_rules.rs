@@ -152,8 +152,8 @@ impl AbandonedDownload {
 mod tests {
     use super::*;
 
-    const TWO_MINUTES: Duration = Duration::from_secs(120);
-    const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+    const TWO_MINUTES: Duration = Duration::from_mins(2);
+    const IDLE_TIMEOUT: Duration = Duration::from_hours(1);
     const TIMEOUTS: DeliveryTimeouts = DeliveryTimeouts { usual: TWO_MINUTES, idle: IDLE_TIMEOUT };
 
     const RESET: Breakage = Breakage {

@@ -135,7 +135,7 @@ mod tests {
     use smol::future::poll_once;
 
     const SHORT: Duration = Duration::from_millis(40);
-    const LONG: Duration = Duration::from_secs(3600);
+    const LONG: Duration = Duration::from_hours(1);
 
     fn vip_probe(number: usize, port: u16, timeout: Duration) -> HealthProbe {
         HealthProbe {

@@ -52,7 +52,7 @@ const COMMAND_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const STUCK_TIMEOUT: Duration = Duration::from_secs(60);
 /// The usual [`ConsensusSettings::lost_voter_timeout`]. Large servers need several minutes to
 /// restart.
-pub const LOST_VOTER_TIMEOUT: Duration = Duration::from_secs(600);
+pub const LOST_VOTER_TIMEOUT: Duration = Duration::from_mins(10);
 
 /// What [`Consensus::start`] needs to know.
 #[derive(Clone, Debug)]

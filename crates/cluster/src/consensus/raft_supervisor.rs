@@ -42,7 +42,7 @@ const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Refused data of a member is logged again if the reason hasn't occurred for this long.
-const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(600);
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_mins(10);
 const MAX_LOGGED_REFUSALS: usize = 64;
 
 /// The part of openraft's metrics whose changes other tasks wait for.

@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// A problem is logged again if it hasn't occurred for this long.
-pub(crate) const PEER_LOG_INTERVAL: Duration = Duration::from_secs(600);
+pub(crate) const PEER_LOG_INTERVAL: Duration = Duration::from_mins(10);
 /// How many different errors of one peer are logged within [`PEER_LOG_INTERVAL`].
 const MAX_LOGGED_ERRORS: usize = 8;
 

@@ -97,9 +97,9 @@ fn has_torn_script(text: &str) -> bool {
     let from_shell: Vec<&str> =
         text.split_whitespace().skip_while(|word| !is_shell(word)).collect();
 
-    from_shell.windows(2).any(|words| {
-        let takes_script = words[0].starts_with('-') && words[0].ends_with('c');
-        let is_torn = words[1].starts_with(QUOTES) && !words[1][1..].contains(&words[1][..1]);
+    from_shell.array_windows().any(|[option, script]| {
+        let takes_script = option.starts_with('-') && option.ends_with('c');
+        let is_torn = script.starts_with(QUOTES) && !script[1..].contains(&script[..1]);
         takes_script && is_torn
     })
 }

@@ -23,7 +23,7 @@ const fn millis(count: u64) -> Duration {
 }
 
 const SECOND: Duration = Duration::from_secs(1);
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 /// Any TCP or UDP port.
 pub const PORT: Limits<u16> = between(1, u16::MAX);
@@ -39,10 +39,10 @@ pub const CHECK_INTERVAL: Limits<Duration> = between(millis(100), HOUR);
 /// `timeout` of a health check.
 pub const CHECK_TIMEOUT: Limits<Duration> = between(millis(10), HOUR);
 /// `connectTimeout` of a load balancer.
-pub const CONNECT_TIMEOUT: Limits<Duration> = between(SECOND, Duration::from_secs(300));
+pub const CONNECT_TIMEOUT: Limits<Duration> = between(SECOND, Duration::from_mins(5));
 /// `idleTimeout` of a load balancer.
 pub const IDLE_TIMEOUT: Limits<Duration> = between(SECOND, HOUR.saturating_mul(30 * 24));
-pub(crate) const HOOK_TIMEOUT: Limits<Duration> = between(millis(10), Duration::from_secs(600));
+pub(crate) const HOOK_TIMEOUT: Limits<Duration> = between(millis(10), Duration::from_mins(10));
 /// `lease`: how long a heartbeat counts.
 pub const LEASE: Limits<Duration> = between(millis(50), MAX_LEASE);
 pub(crate) const DRAIN_TIMEOUT: Limits<Duration> = between(Duration::ZERO, HOUR);

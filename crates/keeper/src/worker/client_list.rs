@@ -26,7 +26,7 @@ const FULL_LIST_INTERVAL: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The connections of a VIP stay listed for this long after it has left. The next holder may be
 /// slow or cut off, and if the VIP returns instead, they go on.
-const LINGER_TIME: Duration = Duration::from_secs(300);
+const LINGER_TIME: Duration = Duration::from_mins(5);
 /// A deletion fails as a whole if one of its connections has ended meanwhile.
 const DELETIONS_PER_TRANSACTION: usize = 500;
 

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long another machine's claim of a VIP is a problem.
-const CONFLICT_LIFETIME: Duration = Duration::from_secs(600);
+const CONFLICT_LIFETIME: Duration = Duration::from_mins(10);
 /// Maximum number of problems that a node reports.
 pub(super) const MAX_PROBLEMS: usize = 20;
 

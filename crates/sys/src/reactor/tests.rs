@@ -83,7 +83,7 @@ fn sleeps_end_in_the_order_of_their_deadlines_and_never_early() {
 fn a_dropped_sleep_leaves_no_timer_behind_and_does_not_affect_a_later_one() {
     run(async {
         {
-            let mut long = pin!(sleep(Duration::from_secs(3600)));
+            let mut long = pin!(sleep(Duration::from_hours(1)));
             assert!(poll_once(long.as_mut()).await.is_none());
             assert!(next_wakeup().is_some());
 

@@ -49,7 +49,7 @@ const REFUSAL_BACKOFF: RangeInclusive<Duration> = Duration::from_secs(5)..=Durat
 /// How long this process may take to apply a new configuration after the keeper has applied it.
 const KEEPER_RELOAD_TIME: Duration = Duration::from_secs(1);
 /// A host that claims a VIP or the node address is logged again if it hasn't done so for this long.
-const CLAIM_LOG_INTERVAL: Duration = Duration::from_secs(3600);
+const CLAIM_LOG_INTERVAL: Duration = Duration::from_hours(1);
 /// How many hosts are remembered for [`CLAIM_LOG_INTERVAL`].
 const MAX_LOGGED_CLAIMANTS: usize = 16;
 
