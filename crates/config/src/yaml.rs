@@ -1,10 +1,11 @@
 //! Parses YAML. No other file of this crate knows the library.
 
 use crate::diagnostics::{ConfigProblem, Places, item_path, key_path};
+use crate::schema::validators::{CURLY_QUOTES, HAS_CURLY_QUOTES};
 use kube_vip_common::text::to_printable;
 use serde_json::Value;
 use serde_saphyr::path_map::{PathKey, PathMap};
-use serde_saphyr::{Error, Location, NonFiniteFloatPolicy, UserMessageFormatter};
+use serde_saphyr::{Error, Location, NonFiniteFloatPolicy, TagPolicy, UserMessageFormatter};
 
 /// Parses one document, and returns it with the line of each key.
 ///
@@ -12,12 +13,14 @@ use serde_saphyr::{Error, Location, NonFiniteFloatPolicy, UserMessageFormatter};
 /// argument. Each key has a parser of its own.
 ///
 /// # Errors
-/// The first syntax error.
+/// The first syntax error, or the first value in curly quotes.
 pub(crate) fn parse(text: &str) -> Result<(Value, Places), ConfigProblem> {
     let options = serde_saphyr::options! {
         // A few aliases can expand to as many values as these limits allow, and each needs memory.
         budget: serde_saphyr::budget! { max_depth: 8, max_events: 100_000 },
         non_finite_float_policy: NonFiniteFloatPolicy::AsString,
+        // A tag would be dropped, so `! test -e FILE` would mean its opposite.
+        tag_policy: TagPolicy::Reject,
         with_snippet: false,
     };
     let (mut root, paths) =
@@ -27,7 +30,7 @@ pub(crate) fn parse(text: &str) -> Result<(Value, Places), ConfigProblem> {
         .map_err(|error| explain(&error, text))?;
 
     let mut source = Source { text, paths, places: Places::default() };
-    source.visit(&mut root, &PathKey::new(), "");
+    source.visit(&mut root, &PathKey::new(), "")?;
     Ok((root, source.places))
 }
 
@@ -41,29 +44,33 @@ struct Source<'a> {
 impl Source<'_> {
     /// Records the lines of everything in `value`, and restores the spelling of numbers and booleans.
     /// `key` and `path` both name the value: for the YAML library, and for our messages.
-    fn visit(&mut self, value: &mut Value, key: &PathKey, path: &str) {
+    fn visit(&mut self, value: &mut Value, key: &PathKey, path: &str) -> Result<(), ConfigProblem> {
         let place = self.paths.locations_exact(key);
         if let Some(start) = self.paths.key_locations_exact(key).or(place) {
             self.places.set_line(path, start.reference_location.line());
         }
+        let written = place.and_then(|place| self.text_at(place.defined_location));
 
         match value {
             Value::Object(keys) => {
                 for (name, value) in keys {
-                    self.visit(value, &key.clone().join_key(name), &key_path(path, name));
+                    self.visit(value, &key.clone().join_key(name), &key_path(path, name))?;
                 }
             }
             Value::Array(items) => {
                 for (index, item) in items.iter_mut().enumerate() {
-                    self.visit(item, &key.clone().join_index(index), &item_path(path, index));
+                    self.visit(item, &key.clone().join_index(index), &item_path(path, index))?;
                 }
             }
             Value::Number(_) | Value::Bool(_) => {
-                let written = place.and_then(|place| self.text_at(place.defined_location));
                 *value = written.map_or_else(|| value.to_string(), str::to_owned).into();
+            }
+            Value::String(_) if written.is_some_and(|text| text.starts_with(CURLY_QUOTES)) => {
+                return Err(self.places.problem(path, HAS_CURLY_QUOTES));
             }
             Value::String(_) | Value::Null => {}
         }
+        Ok(())
     }
 
     fn text_at(&self, location: Location) -> Option<&str> {
@@ -79,6 +86,11 @@ fn explain(error: &Error, text: &str) -> ConfigProblem {
     let reason = message.split_once(" at line ").map_or(&*message, |(reason, _)| reason);
     let line = error.location().map(|location| location.line());
     let written = line.and_then(|line| text.lines().nth(line.saturating_sub(1) as usize));
+
+    if matches!(error, Error::TagNotAllowed { .. }) {
+        let text = "has a ! that YAML would drop as a tag. Remove it, or put the text in quotes. To negate a command, write [sh, -c, \"! test -e FILE\"]";
+        return ConfigProblem::new(line, "", text);
+    }
 
     let advice = match error {
         Error::DuplicateMappingKey { .. } => "Remove one of the two",

@@ -1,5 +1,6 @@
 //! Splits a command that is written as one text, and refuses one that only a shell would understand.
 
+use super::validators::CURLY_QUOTES;
 use crate::diagnostics::Diagnostics;
 use crate::quote_yaml;
 
@@ -14,7 +15,7 @@ pub(super) fn split(text: &str, path: &str, diagnostics: &mut Diagnostics) -> Ve
 
     if let Some(problem) = explain_need_for_shell(text) {
         diagnostics.add_problem(path, problem);
-    } else if let Some(sign) = text.chars().find(|c| "\"'`|&;<>$".contains(*c)) {
+    } else if let Some(sign) = text.chars().find(is_sign_for_shell) {
         let warning = format!(
             "no shell runs this command: it is split at spaces, and {sign} is passed on like a letter. Write a list, e.g. [logger, \"two words\"] or [sh, -c, \"a || b\"]"
         );
@@ -23,6 +24,10 @@ pub(super) fn split(text: &str, path: &str, diagnostics: &mut Diagnostics) -> Ve
 
     // With `>`, YAML has joined the lines already, and left their backslashes.
     text.split_whitespace().filter(|word| *word != "\\").map(str::to_owned).collect()
+}
+
+fn is_sign_for_shell(sign: &char) -> bool {
+    "\"'`|&;<>$".contains(*sign) || CURLY_QUOTES.contains(sign)
 }
 
 /// Says why the command can't do what it seems to, and how to write it.

@@ -11,7 +11,9 @@ const MAX_HTTP_PATH_BYTES: usize = 1024;
 /// Maximum length of a text that a health check sends or expects.
 const MAX_TEXT_BYTES: usize = 1024;
 /// What word processors and web pages make of quotes.
-const CURLY_QUOTES: [char; 6] = ['“', '”', '„', '‘', '’', '‚'];
+pub(crate) const CURLY_QUOTES: [char; 6] = ['“', '”', '„', '‘', '’', '‚'];
+pub(crate) const HAS_CURLY_QUOTES: &str =
+    "has curly quotes, which would be part of the text. Write straight ones";
 /// What to do instead of a check by https. Continues a sentence.
 const HTTPS_ADVICE: &str = "needs kube-vip-kubernetes. Use tcp with `tls: true`, which checks whether the server begins a TLS handshake";
 /// Explains where to get a program with Kubernetes support.
@@ -217,7 +219,7 @@ pub fn check_text(text: &str) -> Result<(), InvalidValue> {
         );
     }
     if text.starts_with(CURLY_QUOTES) && text.ends_with(CURLY_QUOTES) {
-        return Err("has curly quotes, which would be part of the text. Write straight ones".into());
+        return Err(HAS_CURLY_QUOTES.into());
     }
     match text.len() {
         0 => Err("is empty. Write a text, or remove the key".into()),
