@@ -13,7 +13,7 @@ use crate::kernel::route::{Route, RouteEvent};
 use crate::link::{KeeperLinkEnd, WorkerSockets};
 use crate::locks::{SharedLocks, VipLocks};
 use crate::ownership::{KERNEL_WITH_OWNERS, OwnershipRecord, is_kernel_at_least};
-use crate::rules::{SPREAD_SUFFIX, table_name};
+use crate::rules::{PORTS_SUFFIX, SPREAD_SUFFIX, table_name};
 use crate::shared_deadlines::SharedDeadlines;
 use crate::worker::{Job, Remaining, Worker};
 use crate::{MAX_KEEPER_VIPS, cleanup, sandbox};
@@ -298,11 +298,12 @@ fn remove_earlier_run(
     locks: &VipLocks,
 ) -> Result<(), KeeperOpenError> {
     // The closure selects the tables to keep: those for `spread`, which may be serving clients, and
-    // the fence, which may be blocking copies of VIPs on other interfaces. The worker thread
-    // replaces these tables later without a gap.
+    // the fence and the closed ports, which may be blocking copies of VIPs on other interfaces. The
+    // worker thread replaces these tables later without a gap.
     let fence_name = locks.first().map(table_name);
     let report = cleanup::clean_up(vips, &config.state_file, &|name| {
-        name.ends_with(SPREAD_SUFFIX) || Some(name) == fence_name.as_deref()
+        let closes_ports = config.has_services && name.ends_with(PORTS_SUFFIX);
+        closes_ports || name.ends_with(SPREAD_SUFFIX) || Some(name) == fence_name.as_deref()
     })?;
 
     for vip in report.removed {
