@@ -1,5 +1,6 @@
 //! Which addresses the Services of a real Kubernetes cluster get, and what their owners are told.
 
+use kube_vip_keeper::lock_vip;
 use lab::kubernetes::{Kubernetes, MANIFESTS};
 use lab::net::VIP4;
 use lab::node::write_config;
@@ -430,8 +431,30 @@ fn ports_at_a_copy_of_a_vip_stay_closed_for_a_restart_but_not_for_ever() {
     assert!(node.stop(Signal::SIGTERM).success());
     assert!(read_set().contains(&format!("{FIRST} timeout 5m")), "{}", read_set());
 
+    // A Pod with the Go program's manifest has no saved list.
+    let node = start_with_saved_list(&host, "");
+    wait_until("it serves", MOVE, || node.has_vip());
+    node.kill_both();
+    assert!(read_set().contains(&format!("{FIRST} timeout 5m")), "{}", read_set());
+
     let _node = start_with_saved_list(&host, &list);
     wait_until("they no longer expire", MOVE, are_closed_for_ever);
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_vip_of_another_kube_vip_keeps_no_other_service_from_being_served() {
+    let host = Lab::new().host("n1");
+    let lock = host.enter(|| lock_vip(FIRST.into())).expect("a free address");
+    let has_address = |address: &str| host.sh("ip -4 address").contains(address);
+
+    let node = start_with_saved_list(&host, "10.99.0.200 fit 6:80\n10.99.0.201 fit 6:80\n");
+    wait_until("the other Service is served", MOVE, || has_address("10.99.0.201/"));
+    node.wait_status_says("another program has added the VIP");
+    assert!(!has_address("10.99.0.200/"));
+
+    drop(lock);
+    wait_until("the first one is served too", MOVE, || has_address("10.99.0.200/"));
 }
 
 #[test]
