@@ -451,7 +451,7 @@ fn a_vip_of_another_kube_vip_keeps_no_other_service_from_being_served() {
     let node = start_with_saved_list(&host, "10.99.0.200 fit 6:80\n10.99.0.201 fit 6:80\n");
     wait_until("the other Service is served", MOVE, || has_address("10.99.0.201/"));
     node.wait_status_says("another program has added the VIP");
-    assert!(!has_address("10.99.0.200/"));
+    assert!(!node.log().contains("taking 10.99.0.200"), "{}", node.log());
 
     drop(lock);
     wait_until("the first one is served too", MOVE, || has_address("10.99.0.200/"));
