@@ -431,14 +431,14 @@ fn ports_at_a_copy_of_a_vip_stay_closed_for_a_restart_but_not_for_ever() {
     assert!(node.stop(Signal::SIGTERM).success());
     assert!(read_set().contains(&format!("{FIRST} timeout 5m")), "{}", read_set());
 
+    let node = start_with_saved_list(&host, &list);
+    wait_until("they no longer expire", MOVE, are_closed_for_ever);
+    node.kill_both();
+
     // A Pod with the Go program's manifest has no saved list.
     let node = start_with_saved_list(&host, "");
-    wait_until("it serves", MOVE, || node.has_vip());
-    node.kill_both();
+    node.wait_for_log("now holding", MOVE);
     assert!(read_set().contains(&format!("{FIRST} timeout 5m")), "{}", read_set());
-
-    let _node = start_with_saved_list(&host, &list);
-    wait_until("they no longer expire", MOVE, are_closed_for_ever);
 }
 
 #[test]
