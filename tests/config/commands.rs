@@ -25,6 +25,7 @@ fn a_command_that_may_expect_a_shell_gets_a_warning() {
         ("logger 'two words'", true),
         ("logger “two words”", true),
         ("[logger, \"“two words”\"]", false),
+        ("[logger, „VIP“ ist umgezogen]", false),
         ("logger 'a && b' \"c | d\"", true),
         ("curl http://h/?a=1&b=2", true),
         ("grep -E a|b /etc/x", true),

@@ -1,7 +1,7 @@
 //! Parses YAML. No other file of this crate knows the library.
 
 use crate::diagnostics::{ConfigProblem, Places, item_path, key_path};
-use crate::schema::validators::{CURLY_QUOTES, HAS_CURLY_QUOTES};
+use crate::schema::validators::{HAS_CURLY_QUOTES, is_in_curly_quotes};
 use kube_vip_common::text::to_printable;
 use serde_json::Value;
 use serde_saphyr::path_map::{PathKey, PathMap};
@@ -65,7 +65,7 @@ impl Source<'_> {
             Value::Number(_) | Value::Bool(_) => {
                 *value = written.map_or_else(|| value.to_string(), str::to_owned).into();
             }
-            Value::String(_) if written.is_some_and(|text| text.starts_with(CURLY_QUOTES)) => {
+            Value::String(_) if written.is_some_and(is_in_curly_quotes) => {
                 return Err(self.places.problem(path, HAS_CURLY_QUOTES));
             }
             Value::String(_) | Value::Null => {}

@@ -11,7 +11,7 @@ const MAX_HTTP_PATH_BYTES: usize = 1024;
 /// Maximum length of a text that a health check sends or expects.
 const MAX_TEXT_BYTES: usize = 1024;
 /// What word processors and web pages make of quotes.
-pub(crate) const CURLY_QUOTES: [char; 6] = ['“', '”', '„', '‘', '’', '‚'];
+pub(super) const CURLY_QUOTES: [char; 6] = ['“', '”', '„', '‘', '’', '‚'];
 pub(crate) const HAS_CURLY_QUOTES: &str =
     "has curly quotes, which would be part of the text. Write straight ones";
 /// What to do instead of a check by https. Continues a sentence.
@@ -207,6 +207,10 @@ fn parse_status(text: &str) -> Option<u16> {
     text.parse().ok().filter(|code| (100..=599).contains(code))
 }
 
+pub(crate) fn is_in_curly_quotes(text: &str) -> bool {
+    text.starts_with(CURLY_QUOTES) && text.ends_with(CURLY_QUOTES)
+}
+
 /// Checks a text that a health check sends or expects.
 ///
 /// # Errors
@@ -218,7 +222,7 @@ pub fn check_text(text: &str) -> Result<(), InvalidValue> {
                 .into(),
         );
     }
-    if text.starts_with(CURLY_QUOTES) && text.ends_with(CURLY_QUOTES) {
+    if is_in_curly_quotes(text) {
         return Err(HAS_CURLY_QUOTES.into());
     }
     match text.len() {
