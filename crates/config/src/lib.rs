@@ -52,7 +52,9 @@ use std::path::Path;
 /// Checks of single values, for programs that write a configuration. An error message continues a
 /// sentence that starts with the value.
 pub mod values {
-    pub use crate::schema::hosts::{Listen, parse_host_address, parse_host_name, parse_vip};
+    pub use crate::schema::hosts::{
+        Listen, check_server_host, parse_host_address, parse_host_name, parse_vip,
+    };
     pub use crate::schema::limits::{self, format_duration};
     pub use crate::schema::validators::{
         check_account, check_dns_name, check_http_target, check_interface, check_text, check_unit,

@@ -1,6 +1,6 @@
 //! What happens to single values that the daemon would refuse.
 
-use super::yaml::{ToValue, format_value};
+use super::yaml::{ToValue, format_url, format_value};
 use super::{Check, CheckKind, Pace};
 use kube_vip_config::InvalidValue;
 use kube_vip_config::values;
@@ -75,8 +75,13 @@ impl Pace {
 impl Check {
     /// Removes what the daemon would refuse.
     pub fn remove_invalid(&mut self, notes: &mut Notes) {
-        remove_invalid(&mut self.path, "path", check_path, notes);
         remove_invalid(&mut self.host, "host", |host| check_host(host, self.kind), notes);
+        remove_invalid(
+            &mut self.path,
+            "path",
+            |path| check_path(self.host.as_deref(), path),
+            notes,
+        );
         remove_invalid(&mut self.status, "status", values::parse_status_range, notes);
         remove_invalid(&mut self.user, "user", values::check_account, notes);
         remove_invalid(&mut self.send, "text to send", values::check_text, notes);
@@ -89,16 +94,16 @@ impl Check {
     }
 }
 
-fn check_path(path: &str) -> Result<(), InvalidValue> {
+fn check_path(host: Option<&str>, path: &str) -> Result<(), InvalidValue> {
     if !path.starts_with('/') {
         return Err("doesn't start with /".into());
     }
-    values::check_http_target(path)
+    values::check_http_target(&format_url(host, path))
 }
 
 fn check_host(host: &str, kind: CheckKind) -> Result<(), InvalidValue> {
     match kind {
-        CheckKind::Http => values::check_http_target(&format!("http://{host}/")),
+        CheckKind::Http => values::check_http_target(&format_url(Some(host), "/")),
         CheckKind::Dns => values::check_dns_name(host),
         _ => values::parse_host_name(host).map(drop),
     }
