@@ -103,6 +103,7 @@ fn check_path(host: Option<&str>, path: &str) -> Result<(), InvalidValue> {
 
 fn check_host(host: &str, kind: CheckKind) -> Result<(), InvalidValue> {
     match kind {
+        CheckKind::Http if host.contains('/') => Err("has a /. Write only a name".into()),
         CheckKind::Http => values::check_http_target(&format_url(Some(host), "/")),
         CheckKind::Dns => values::check_dns_name(host),
         _ => values::parse_host_name(host).map(drop),
