@@ -10,12 +10,6 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
-/// Adds the address to the host, as an administrator would.
-fn add(host: &Host, address: IpAddr) {
-    let (length, more) = if address.is_ipv6() { (64, "nodad") } else { (24, "") };
-    host.sh(&format!("ip address add {address}/{length} dev eth0 {more}"));
-}
-
 fn remove(host: &Host, address: IpAddr) {
     host.sh(&format!(
         "ip address del {address}/{} dev eth0",
@@ -28,7 +22,7 @@ fn a_new_cluster_leaves_it_alone(v6: bool) {
     let lab = Lab::new();
     let router = lab.host("router");
     let vip: IpAddr = if v6 { lab::net::VIP6.into() } else { lab::net::VIP4.into() };
-    add(&router, vip);
+    router.add_address(vip);
     let cluster = Cluster::start_with(&lab, 3, v6, |_| {});
     for node in &cluster.nodes {
         let line = node.wait_for_log("uses the VIP, so no node holds", secs(20));
@@ -61,7 +55,7 @@ fn a_new_cluster_leaves_an_ipv6_address_in_use_alone() {
 /// it alone until that machine has given it up.
 fn assert_left_alone(stranger: &Host, nodes: &[Node], resume: impl FnOnce()) {
     let vip = nodes[0].config.vip;
-    add(stranger, vip);
+    stranger.add_address(vip);
     resume();
     let mac = Some(mac_text(stranger.mac()));
     wait_until("a node has found the other machine", secs(30), || {
@@ -177,7 +171,7 @@ fn a_nodes_node_address_elsewhere_is_reported(v6: bool) {
     let copy = lab.host("copy");
     let before = cluster.wait_settled();
     let node = &cluster.nodes[(before + 1) % 3];
-    add(&copy, node.config.address);
+    copy.add_address(node.config.address);
     let line = node.wait_for_log("has the same address as this node", secs(30));
     let mac = mac_text(copy.mac());
     assert!(line.contains(&mac) && line.contains(&node.config.address.to_string()), "{line}");
@@ -207,7 +201,7 @@ fn a_shared_address_added_by_hand_is_reported(v6: bool) {
     let cluster = Cluster::start_with(&lab, 3, v6, |_| {});
     let before = cluster.wait_settled();
     let node = &cluster.nodes[(before + 1) % 3];
-    add(&node.host, cluster.vip);
+    node.host.add_address(cluster.vip);
     node.wait_for_log(&format!("another program has {}", cluster.vip), secs(5));
     wait_until("status names it", secs(5), || {
         node.run_command(&["status"]).stdout.contains("another program has added the VIP")

@@ -269,6 +269,24 @@ impl Host {
         setns(file, CloneFlags::CLONE_NEWNET).expect("root of the namespace may enter it");
     }
 
+    /// Adds `ip` to eth0, as an administrator would, and returns when the host answers for it.
+    #[track_caller]
+    pub fn add_address(&self, ip: impl Into<IpAddr>) {
+        let ip = ip.into();
+        let IpAddr::V6(ip) = ip else {
+            self.sh(&format!("ip address add {ip}/24 dev eth0"));
+            return;
+        };
+        self.sh(&format!("ip address add {ip}/64 dev eth0 nodad"));
+
+        // Even with `nodad`, the kernel only joins the address's solicited-node group later.
+        let [.., high, low] = ip.segments();
+        let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00 | high, low).to_string();
+        wait_until(&format!("{} listens for {ip}", self.name()), Duration::from_secs(10), || {
+            self.sh("ip maddress show dev eth0").split_whitespace().any(|word| word == group)
+        });
+    }
+
     /// Returns true if the kernel has `ip` on eth0. This doesn't rely on any daemon.
     pub fn has(&self, ip: impl Into<IpAddr>) -> bool {
         let has_power = std::path::Path::new("/run/netns").join(self.name()).exists();
