@@ -16,8 +16,8 @@ use kube_vip_common::text::join_all;
 use kube_vip_config::{self as config, Config, ConfigOverrides};
 use kube_vip_control::socket;
 use kube_vip_keeper::{
-    self as keeper, CleanupReport, DaemonProcess, InterfaceVip, Keeper, KeeperConfig, KeeperExit,
-    KeeperLinkEnd,
+    self as keeper, CleanupReport, ConfigSource, DaemonProcess, InterfaceVip, Keeper, KeeperConfig,
+    KeeperExit, KeeperLinkEnd,
 };
 use kube_vip_keeper_client::KeeperLink;
 use kube_vip_node::{self as node, DaemonParts, Extension, Inventory, VipList, Voters};
@@ -326,7 +326,7 @@ fn run_keeper(setup: Setup, ends: KeeperEnds, secret: &ExitSecret, daemon_pid: P
 
     let Config { file, overrides, .. } = setup.config;
     let read_again =
-        Box::new(move |text: Option<&str>| read_keeper_config(&file, text, &overrides));
+        Box::new(move |source: &ConfigSource| read_keeper_config(&file, source, &overrides));
     let keeper = Keeper::open(first_config, secret, read_again)?;
 
     // This byte tells the waiting daemon that the VIPs of an earlier run are gone.
@@ -415,15 +415,15 @@ fn raise_priority() {
     }
 }
 
-/// Reads the configuration for a reload of the keeper: from `text`, or else from the file.
+/// Reads the configuration for a reload of the keeper.
 fn read_keeper_config(
     file: &Path,
-    text: Option<&str>,
+    source: &ConfigSource,
     overrides: &ConfigOverrides,
 ) -> Option<KeeperConfig> {
-    let checked = match text {
-        Some(text) => config::check_text(file, text, overrides),
-        None => config::check_file(file, overrides),
+    let checked = match source {
+        ConfigSource::Text(text) => config::check_text(file, text, overrides),
+        ConfigSource::File(_) => config::check_file(file, overrides),
     };
     let resolved = match checked.and_then(|checked| preflight::resolve_here(&checked)) {
         Ok(resolved) => resolved,
@@ -432,6 +432,14 @@ fn read_keeper_config(
             return None;
         }
     };
+
+    // With another text than the daemon's, the keeper would refuse the VIPs that the daemon orders.
+    if let ConfigSource::File(fingerprint) = *source
+        && fingerprint != config::text_fingerprint(&resolved.config.text)
+    {
+        error!("{} has changed during the reload. Keeping the current VIPs", file.display());
+        return None;
+    }
 
     let setup = Setup::new(resolved.config, Vec::new());
     let mut allowed = node::keeper_config(&setup.config, &setup.inventory);

@@ -4,10 +4,11 @@
 use crate::keeper::keeper_process::{self, HOLD, KeeperProcess, ms, wait_for};
 use crate::keeper::vip::{A, effort, id, network, present, start_keeper};
 use kube_vip_keeper::{
-    self as keeper, FromKeeper, HoldSource, InterfaceVip, KeeperConfig, KeeperOrder,
+    self as keeper, ConfigSource, FromKeeper, HoldSource, InterfaceVip, KeeperConfig, KeeperOrder,
     KeeperReloadError, KeeperReport, RefusalReason, RemovalReason, ToKeeper,
 };
 use kube_vip_sys::clock;
+use lab::process::children;
 use lab::{patient, sh, with_margin};
 use nix::sys::signal::Signal;
 use std::time::Duration;
@@ -204,7 +205,7 @@ fn timed_a_frozen_or_killed_keeper_is_reported_when_its_holds_end() {
 
 /// Starts a keeper of the addresses `first`. Each reload reads a new list from `file`.
 fn reloading_keeper(first: &[InterfaceVip], file: &'static str) -> KeeperProcess {
-    let read = move |_: Option<&str>| {
+    let read = move |_: &ConfigSource| {
         let text = std::fs::read_to_string(file).ok()?;
         let place = |line: &str| {
             let (address, interface) = line.split_once(' ').expect("two words");
@@ -231,7 +232,7 @@ fn a_reload_adds_and_removes_addresses_while_others_are_held() {
     let [stays, goes, moves, comes] = [0, 1, 2, 6].map(|n| places[n].address);
     let read = |k: &mut KeeperProcess, lines: &str| {
         std::fs::write("/run/addresses", lines).expect("a file");
-        k.send(ToKeeper::Reload);
+        k.send(ToKeeper::Reload { fingerprint: 0 });
         match k.expect_message("the answer", |m| matches!(m, FromKeeper::Reloaded(_))) {
             FromKeeper::Reloaded(result) => result,
             _ => unreachable!(),
@@ -248,7 +249,7 @@ fn a_reload_adds_and_removes_addresses_while_others_are_held() {
 
     let file = format!("{stays} v0\n{moves} x0\n{comes} x0\n");
     std::fs::write("/run/addresses", &file).expect("a file");
-    k.send(ToKeeper::Reload);
+    k.send(ToKeeper::Reload { fingerprint: 0 });
     let (mut ends, mut answered) = (
         vec![(goes, RemovalReason::NotConfigured), (moves, RemovalReason::InterfaceRemoved)],
         false,
@@ -293,6 +294,21 @@ fn a_reload_adds_and_removes_addresses_while_others_are_held() {
     drop(k.link.take());
     k.wait_exit();
     assert_eq!(count_present(&places), 0);
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_file_that_hangs_costs_only_one_process() {
+    network();
+    sh("mkfifo -m 600 /run/addresses"); // nobody writes it, so a read never ends
+    let mut k = reloading_keeper(&eight_addresses()[..1], "/run/addresses");
+
+    for _ in 0..3 {
+        k.send(ToKeeper::Reload { fingerprint: 0 });
+    }
+    k.send(ToKeeper::Ping);
+    k.expect_message("the reply to the ping", |message| *message == FromKeeper::Pong);
+    assert_eq!(children(k.pid.as_raw()).len(), 1);
 }
 
 /// Returns how often the keeper wakes per second and its CPU time in µs, while it holds the

@@ -86,6 +86,29 @@ fn a_reload_needs_no_other_node_and_the_common_address_keeps_failing_over() {
     watch.assert_one_holder();
 }
 
+#[test]
+#[needs(Namespaces)]
+fn a_keeper_that_hangs_is_not_asked_to_reload() {
+    let cluster = Cluster::start(&Lab::new(), 3);
+    let standby = &cluster.nodes[(cluster.wait_settled() + 1) % 3];
+    let old_text = read(standby);
+    standby.signal(Signal::SIGSTOP);
+    standby.wait_status_says("keeper process hangs");
+
+    let refusal = standby.reload_with(|text| text.replace(&VIP4.to_string(), &SECOND.to_string()));
+    let refusal = refusal.expect_err("a new VIP needs the keeper");
+    assert!(refusal.contains("the keeper process doesn't respond"), "{refusal}");
+
+    // A setting that isn't about VIPs or nodes needs no keeper.
+    let applied = standby.reload_with(|_| old_text + "drainTimeout: 7s\n");
+    assert!(applied.expect("applied").contains("was applied: drainTimeout"));
+
+    standby.signal(Signal::SIGCONT);
+    wait_until("its keeper answers", secs(30), || !standby.status_text().1.contains("hangs"));
+    let handover = standby.hand_over(&["--to", standby.id()]);
+    assert!(handover.success && standby.has_vip(), "{}", handover.stderr);
+}
+
 /// A voter that loses its disk only waits for as long as its own file says.
 #[test]
 #[needs(Namespaces)]

@@ -1,20 +1,24 @@
 //! Configuration changes while the node runs, and commands for backends: clients must not notice,
 //! and invalid changes are refused.
 
+use kube_vip_control::protocol::ControlCommand;
+use kube_vip_control::socket::command_timeout;
 use lab::backend::Kind;
 use lab::net::VIP4;
 use lab::node::{kube_vip, write_config};
-use lab::process::children;
+use lab::process::{Process, children};
 use lab::{Backend, CommandOutput, Dns, Host, Lab, Node, NodeConfig, secs, wait_for, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
+
+const NEW_VIP: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 101);
 
 /// One node that holds the VIP, a client, and servers that send their name on port 8080 and echo on
 /// port 9090.
@@ -71,6 +75,21 @@ impl Rig {
         let text = String::from_utf8_lossy(&out.stderr).into_owned();
         assert!(!out.status.success() && out.stdout.is_empty(), "{words:?}: {text}");
         (out.status.code().unwrap_or(-1), text)
+    }
+
+    /// Freezes the keeper, and starts a reload that replaces the VIP by [`NEW_VIP`]. Returns the
+    /// command when the daemon has opened the file's new port, its last step before it asks the keeper.
+    fn reload_until_the_keeper_is_asked(&self) -> Process {
+        self.node.signal(Signal::SIGSTOP);
+        self.write(|c, names, _| {
+            c.vips = vec![NEW_VIP.to_string()];
+            c.balancer("web", 80, false, names);
+        });
+
+        let host = &self.node.host;
+        let reload = host.spawn("reload", kube_vip().args(["reload", "-c"]).arg(self.node.file()));
+        wait_until("the port is open", secs(30), || connect(&self.client, host.ip4(), 80).is_ok());
+        reload
     }
 
     /// Counts how often each server answers in `n` connections to VIP:`port`.
@@ -357,18 +376,33 @@ fn sighup_reloads_with_and_without_a_keeper() {
 
 #[test]
 #[needs(Namespaces)]
-fn a_reload_undoes_what_the_keeper_has_read_too_late() {
+fn a_reload_waits_for_a_slow_keeper() {
     let rig = Rig::start(&Lab::new(), |_, _, _| {});
-    rig.node.signal(Signal::SIGSTOP);
-    rig.write(|c, _, _| c.vips = vec!["10.99.0.101".into()]);
-    let (_, why) = rig.run_err(&["reload"]);
-    assert!(why.contains("the keeper process doesn't respond"), "{why}");
-    rig.node.signal(Signal::SIGCONT);
-    rig.node.wait_for_log("reload or restart kube-vip", secs(30));
+    let reload = rig.reload_until_the_keeper_is_asked();
 
-    rig.write(|_, _, _| {});
-    rig.run_ok(&["reload"]);
-    wait_until("the address is back", secs(30), || rig.node.has_vip());
+    // The keeper stays frozen for as long as other commands may take with the lab's lease.
+    std::thread::sleep(command_timeout(&ControlCommand::Uncordon { node: None }, secs(4)));
+    rig.node.signal(Signal::SIGCONT);
+
+    assert!(reload.wait_exit(secs(30)).success(), "{}", reload.output());
+    wait_until("it holds the new VIP", secs(30), || rig.node.host.has(NEW_VIP));
+    assert!(!rig.node.has_vip());
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_reload_changes_nothing_if_the_file_is_edited_meanwhile() {
+    let rig = Rig::start(&Lab::new(), |_, _, _| {});
+    let reload = rig.reload_until_the_keeper_is_asked();
+
+    rig.write(|c, _, _| c.vips = vec!["10.99.0.102".into()]);
+    rig.node.signal(Signal::SIGCONT);
+
+    assert!(!reload.wait_exit(secs(30)).success(), "{}", reload.output());
+    assert!(reload.output().contains("The node keeps its configuration"), "{}", reload.output());
+    rig.node.wait_for_log("has changed during the reload", secs(10));
+    wait_until("it holds the old VIP", secs(30), || rig.node.has_vip());
+    assert!(connect(&rig.client, rig.node.host.ip4(), 80).is_err());
 }
 
 #[test]

@@ -55,7 +55,8 @@ pub trait ControlHandler {
     fn blame_file(&self) -> Reply;
     /// Answers [`ControlRequest::ConfigFile`].
     fn config_file(&self) -> Reply;
-    /// Runs a command and returns its result, within [`command_timeout`].
+    /// Runs a command and returns its result, within [`command_timeout`]. Only a reload that has
+    /// begun to apply its file runs to its end, however long that takes.
     fn run_command(&self, command: ControlCommand) -> impl Future<Output = Reply>;
 }
 

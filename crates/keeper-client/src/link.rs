@@ -272,10 +272,10 @@ mod tests {
             link.send(expected[expected.len() - 1]).expect("a full socket is no error");
         }
         let release = order(1, KeeperOrder::Release { hold: HoldId(1) });
-        for message in [ToKeeper::Reload, release, ToKeeper::Reload] {
+        for message in [ToKeeper::Ping, release, ToKeeper::Ping] {
             link.send(message).expect("a full socket is no error");
         }
-        expected.extend([release, ToKeeper::Reload]);
+        expected.extend([release, ToKeeper::Ping]);
         let read = || std::iter::from_fn(|| receive_message(&keeper.fd).ok().flatten());
         let mut received: Vec<ToKeeper> = read().collect();
         link.flush_unsent(link.fd.get_ref()).expect("the socket has space");

@@ -49,8 +49,11 @@ pub enum ToKeeper {
     /// Read the configuration file again. The reply is [`FromKeeper::Reloaded`].
     ///
     /// VIPs that are no longer in the file are removed. The daemon may order new ones after
-    /// the reply.
-    Reload,
+    /// the reply, and must wait for it before it asks for another reload.
+    Reload {
+        /// Identifies the text that the daemon has read. A file with another text is refused.
+        fingerprint: u64,
+    },
     /// Like [`Self::Reload`], but read only the lists of Services and nodes that come from Kubernetes.
     /// The configuration file may have changes that nobody has asked to apply.
     ReloadLists,

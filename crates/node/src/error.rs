@@ -172,7 +172,7 @@ pub enum ReloadError {
     /// Only one thread at a time reads the file.
     #[error("an earlier reload is still reading {0}. Its disk may hang")]
     StillReading(PathBuf),
-    /// A reload after SIGHUP hasn't ended within this time.
+    /// The file wasn't read and checked within this time.
     #[error("reading {0} takes longer than {secs} s", secs = .1.as_secs())]
     TimedOut(PathBuf, Duration),
     /// The daemon no longer runs as root, unlike `kube-vip start`.
@@ -209,7 +209,7 @@ pub enum ReloadError {
     /// The keeper has read the files itself, and refuses them.
     #[error(transparent)]
     Keeper(#[from] KeeperReloadError),
-    /// The keeper hasn't replied in time. It may still read the files later.
+    /// The keeper answers no pings, so it wasn't asked to read the files.
     #[error("the keeper process doesn't respond")]
     SilentKeeper,
     /// The running node has refused the content of this file.

@@ -39,8 +39,6 @@ pub struct Node {
     pub(crate) published: RefCell<Option<Arc<NodeFacts>>>,
     /// The keeper's reply after it has read the configuration file again.
     pub(crate) keeper_reloaded: Cell<Option<Result<(), KeeperReloadError>>>,
-    /// Held while waiting for `keeper_reloaded`: two requests at once would get only one.
-    pub(crate) keeper_reload_lock: Mutex<()>,
     /// Held while the longest lease is written, so that an older value never replaces a newer one.
     pub(crate) lease_file_lock: Mutex<()>,
     /// Why the node has to stop: `Ok` if the keeper was asked to stop, or an error.

@@ -190,7 +190,27 @@ pub(super) const MAX_QUEUED_REPORTS: usize = 16;
 /// An order to hold an unknown VIP is answered with `Refused` and `Removed`.
 const MAX_REPORTS_PER_ORDER: usize = 2;
 
-/// Reports for the daemon. If the queue is full, the oldest one is dropped, but not a `Removed`.
+/// How badly the daemon needs a report.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Importance {
+    Ordinary,
+    /// The daemon waits for it, until the kernel has blocked the VIP.
+    Removal,
+    /// The daemon waits for it without a limit. There is only one at a time.
+    ReloadReply,
+}
+
+impl Importance {
+    fn of(report: FromKeeper) -> Self {
+        match report {
+            FromKeeper::Reloaded(_) => Self::ReloadReply,
+            FromKeeper::Vip(_, KeeperReport::Removed { .. }) => Self::Removal,
+            _ => Self::Ordinary,
+        }
+    }
+}
+
+/// Reports for the daemon. If the queue is full, the oldest of the least important ones is dropped.
 #[derive(Debug)]
 pub(super) struct ReportQueue {
     queue: VecDeque<FromKeeper>,
@@ -212,12 +232,8 @@ impl ReportQueue {
     /// Queues a report. If the queue is full, an older report is dropped to make room.
     pub(super) fn push(&mut self, report: FromKeeper) {
         if self.queue.len() >= MAX_QUEUED_REPORTS {
-            // Drop the oldest report that isn't a `Removed`, because the daemon waits for each
-            // `Removed`. If there are no other reports, drop the oldest `Removed`.
-            let oldest_other = self.queue.iter().position(|queued| {
-                !matches!(queued, FromKeeper::Vip(_, KeeperReport::Removed { .. }))
-            });
-            self.queue.remove(oldest_other.unwrap_or(0));
+            let dropped = (0..self.queue.len()).min_by_key(|&at| Importance::of(self.queue[at]));
+            self.queue.remove(dropped.unwrap_or(0));
             self.has_dropped = true;
         }
 

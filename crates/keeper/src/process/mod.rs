@@ -101,21 +101,9 @@ pub struct Keeper {
     exit: KeeperExit,
 }
 
-/// What a reload reads again.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ReloadScope {
-    /// Only the lists of Services and nodes that come from Kubernetes.
-    Lists,
-    FileAndLists,
-}
-
 struct Reloads {
     read_config: ReadConfig,
     reader: Option<Reader>,
-    /// The file has to be read again when `reader` has finished.
-    must_read_again: bool,
-    /// The widest scope among the requests that have no reply yet.
-    scope: ReloadScope,
     has_reloaded: bool,
     /// When to try again to lock the VIPs that another keeper has.
     lock_retry_at: Option<Instant>,

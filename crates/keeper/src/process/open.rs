@@ -1,9 +1,7 @@
 //! Opens everything that the keeper needs, starts its threads, and drops all other privileges.
 
 use super::network::{ExitSender, FrameSockets};
-use super::{
-    DaemonLink, DaemonProcess, HostWatch, Keeper, KeeperExit, ReloadScope, Reloads, WorkerLink,
-};
+use super::{DaemonLink, DaemonProcess, HostWatch, Keeper, KeeperExit, Reloads, WorkerLink};
 use crate::config::{InterfaceVip, KeeperConfig, ReadConfig};
 use crate::deadline_thread::DeadlineKeeper;
 use crate::error::{KeeperOpenError, KeeperOpenErrorKind};
@@ -98,14 +96,7 @@ impl Keeper {
         let lock_retry_at = lacks_a_lock.then(clock::now);
 
         Ok(Self {
-            reloads: Reloads {
-                read_config,
-                reader: None,
-                must_read_again: false,
-                scope: ReloadScope::Lists,
-                has_reloaded: false,
-                lock_retry_at,
-            },
+            reloads: Reloads { read_config, reader: None, has_reloaded: false, lock_retry_at },
             locks: SharedLocks::new(locks),
             record: create_record(&config),
             rows: Vec::new(),

@@ -30,8 +30,8 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How long the keeper may take to answer a ping, or to read the configuration file.
-pub(crate) const KEEPER_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long the keeper may take to answer a ping.
+const KEEPER_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The pause before a part that couldn't start is tried again.
 const START_RETRY_INTERVAL: Duration = Duration::from_secs(5);

@@ -18,6 +18,7 @@ use kube_vip_status::history::Event;
 use kube_vip_status::{NodeStatus, explanation};
 use kube_vip_sys::runtime::{self, now};
 use log::{Level, debug, info, log};
+use smol::lock::MutexGuard;
 use std::net::IpAddr;
 use std::rc::Rc;
 
@@ -112,8 +113,8 @@ impl Daemon {
                 self.run_alone(command, self.uncordon_node(node.as_deref())).await
             }
             ControlCommand::Reload { fingerprint } => {
-                let reload = async { Ok(self.reload(*fingerprint).await?) };
-                return self.run_alone(command, reload).await.map(Reply::Reloaded);
+                let _lock = self.lock_commands()?;
+                return Ok(Reply::Reloaded(self.reload(*fingerprint).await?));
             }
             ControlCommand::Recover { is_promised } => {
                 self.run_alone(command, recover(&self.node, *is_promised)).await
@@ -127,16 +128,22 @@ impl Daemon {
         text.map(Reply::Done)
     }
 
-    /// Does the `work` of a command that changes something, unless another such command runs.
+    /// Lets a command that changes something begin, unless another one runs or the node stops.
+    fn lock_commands(&self) -> Result<MutexGuard<'_, ()>, CommandError> {
+        let lock = self.command_lock.try_lock().ok_or(CommandError::Busy)?;
+        if self.stopping.get() {
+            return Err(CommandError::Stopping(self.node.me.clone()));
+        }
+        Ok(lock)
+    }
+
+    /// Does the `work` of a command that changes something, and cancels it after its timeout.
     async fn run_alone<T>(
         &self,
         command: &ControlCommand,
         work: impl Future<Output = Result<T, CommandError>>,
     ) -> Result<T, CommandError> {
-        let _lock = self.command_lock.try_lock().ok_or(CommandError::Busy)?;
-        if self.stopping.get() {
-            return Err(CommandError::Stopping(self.node.me.clone()));
-        }
+        let _lock = self.lock_commands()?;
 
         let config = self.config();
         let timeout = socket::command_timeout(command, config.lease) + config.max_move_time();

@@ -54,12 +54,7 @@ impl Daemon {
                 return;
             }
 
-            // This command isn't sent. It only serves to look up the timeout of `kube-vip reload`.
-            let command = Reload { fingerprint: None };
-            let timeout = socket::command_timeout(&command, self.config().lease);
-            let result = runtime::timeout(timeout, self.reload(None)).await;
-            let timed_out = ReloadError::TimedOut(self.config().file.clone(), timeout);
-            match result.unwrap_or(Err(timed_out)) {
+            match self.reload(None).await {
                 Ok(reloaded) => info!("{}", to_one_line(&reloaded.summary)),
                 Err(why) => error!("the change was refused: {}", to_one_line(&why.to_string())),
             }
@@ -95,12 +90,19 @@ impl Daemon {
 
     /// Reads, checks and applies this node's configuration file. Returns a message that says what
     /// has changed. `checked_fingerprint`, if given, identifies the text that the file must have.
+    ///
+    /// Only the reading has a time limit. After that, the caller must not cancel the reload: the
+    /// load balancer and the keeper would go on, and use another file than the node.
     pub(super) async fn reload(
         &self,
         checked_fingerprint: Option<u64>,
     ) -> Result<Reloaded, ReloadError> {
         let running = self.config();
-        let LoadedFile { runnable, changed_at } = self.read_file(checked_fingerprint).await?;
+        let command = Reload { fingerprint: checked_fingerprint };
+        let limit = socket::command_timeout(&command, running.lease);
+        let read = runtime::timeout(limit, self.read_file(checked_fingerprint)).await;
+        let LoadedFile { runnable, changed_at } =
+            read.map_err(|_| ReloadError::TimedOut(running.file.clone(), limit))??;
         let Runnable { config: new, secrets, warnings } = runnable;
 
         check_node_change(&node_status(&self.node), &running.digest, &new)
@@ -217,9 +219,8 @@ impl Daemon {
         check_page_port(&running, &new)?;
         self.balancer.apply_config((&new).into()).await?;
 
-        // Always ask the keeper to reload: after an earlier request that timed out, the keeper may
-        // have other VIPs than the daemon.
-        let keeper_result = self.node.reload_keeper(ToKeeper::Reload).await;
+        let fingerprint = text_fingerprint(&new.text);
+        let keeper_result = self.node.reload_keeper(ToKeeper::Reload { fingerprint }).await;
         // The keeper's error only matters if a setting that the keeper uses has changed. Any other
         // change works without the keeper, so it is applied despite the error.
         if let Err(why) = keeper_result

@@ -6,7 +6,7 @@ mod news; // tells the peers and the history what has changed
 pub(crate) mod peers; // messages of other nodes, and the Raft log
 
 use crate::clients::Clients;
-use crate::context::{Context, KEEPER_REPLY_TIMEOUT, NodeParts};
+use crate::context::{Context, NodeParts};
 use crate::core::vip::{Action, VipInput, new_claim_log};
 use crate::core::{Core, CoreSettings, FenceState, Input, Output, Scope};
 use crate::error::{NodeError, ReloadError};
@@ -120,7 +120,6 @@ impl Node {
             outages: RefCell::default(),
             published: RefCell::default(),
             keeper_reloaded: Cell::new(None),
-            keeper_reload_lock: Mutex::new(()),
             lease_file_lock: Mutex::new(()),
             end: Cell::new(None),
         }
@@ -199,25 +198,21 @@ impl Node {
     /// Sends [`ToKeeper::Reload`] or [`ToKeeper::ReloadLists`], and waits for the reply. The keeper
     /// reads the files itself, because it doesn't trust the daemon.
     ///
+    /// The caller must hold the daemon's command lock, and must not give up waiting. A slow keeper
+    /// still applies the files, and would then refuse the VIPs of the daemon's old configuration.
+    ///
     /// # Errors
-    /// The keeper refuses the files, or doesn't answer in time. After a timeout, the keeper may
-    /// still read the files later.
+    /// The keeper refuses the files, or is known to hang. Either way, it keeps its configuration.
     pub(crate) async fn reload_keeper(&self, request: ToKeeper) -> Result<(), ReloadError> {
         if self.parts.keeper.is_none() {
             return Ok(());
         }
-
-        // A reply doesn't say which request it answers. So allow only one reload at a time, and
-        // discard any late reply to an earlier one.
-        let _lock = self.keeper_reload_lock.lock().await;
-        self.keeper_reloaded.set(None);
-        self.send_to_keeper(request);
-
-        let reply = self.wait_for(|| self.keeper_reloaded.take());
-        match runtime::timeout(KEEPER_REPLY_TIMEOUT, reply).await {
-            Ok(result) => result.map_err(ReloadError::Keeper),
-            Err(_) => Err(ReloadError::SilentKeeper),
+        if self.is_keeper_silent() {
+            return Err(ReloadError::SilentKeeper);
         }
+
+        self.send_to_keeper(request);
+        Ok(self.wait_for(|| self.keeper_reloaded.take()).await?)
     }
 
     /// Switches to a new configuration and inventory. The caller must have reloaded the keeper

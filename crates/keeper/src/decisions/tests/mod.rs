@@ -561,6 +561,21 @@ fn a_report_of_a_removal_is_never_dropped() {
     assert_eq!(said.iter().filter(|r| matches!(r, KeeperReport::Removed { .. })).count(), 12);
 }
 
+#[test]
+fn the_reply_to_a_reload_is_never_dropped() {
+    let reply = FromKeeper::Reloaded(Ok(()));
+    let removed =
+        KeeperReport::Removed { hold: A, why: RemovalReason::Refused, took: Duration::ZERO };
+    for later in [FromKeeper::Pong, FromKeeper::Vip(CONFIG.address, removed)] {
+        let mut queue = lifecycle::ReportQueue::default();
+        queue.push(reply);
+        for _ in 0..lifecycle::MAX_QUEUED_REPORTS {
+            queue.push(later);
+        }
+        assert_eq!(queue.next_to_send(), Some(reply), "dropped for {later:?}");
+    }
+}
+
 /// Random orders, results and events. `World` checks the rules after each step.
 #[test]
 fn random_faults_break_no_rule() {
