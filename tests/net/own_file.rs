@@ -1,6 +1,7 @@
 //! Each machine owns its configuration file: `reload` only changes the node where it is typed.
 
 use crate::net::secrets::keygen;
+use kube_vip_status::Obstacle;
 use lab::net::VIP4;
 use lab::{
     ArpWatch, Cluster, LEASE, Lab, Node, Prober, SHORT_LEASE, never_within, secs, wait_until,
@@ -90,21 +91,27 @@ fn a_reload_needs_no_other_node_and_the_common_address_keeps_failing_over() {
 #[needs(Namespaces)]
 fn a_keeper_that_hangs_is_not_asked_to_reload() {
     let cluster = Cluster::start(&Lab::new(), 3);
-    let standby = &cluster.nodes[(cluster.wait_settled() + 1) % 3];
-    let old_text = read(standby);
+    let holder = cluster.wait_settled();
+    let [standby, other] = [1, 2].map(|n| &cluster.nodes[(holder + n) % 3]);
+    let hangs = |node: &Node| {
+        let obstacle = node.obstacle();
+        obstacle.is_some_and(|cause| cause.obstacle == Obstacle::FrozenKeeper)
+    };
     standby.signal(Signal::SIGSTOP);
-    standby.wait_status_says("keeper process hangs");
+    other.signal(Signal::SIGSTOP);
+    wait_until("both keepers hang", secs(30), || hangs(standby) && hangs(other));
 
     let refusal = standby.reload_with(|text| text.replace(&VIP4.to_string(), &SECOND.to_string()));
     let refusal = refusal.expect_err("a new VIP needs the keeper");
     assert!(refusal.contains("the keeper process doesn't respond"), "{refusal}");
 
     // A setting that isn't about VIPs or nodes needs no keeper.
-    let applied = standby.reload_with(|_| old_text + "drainTimeout: 7s\n");
+    let applied = other.reload_with(|text| text + "drainTimeout: 7s\n");
     assert!(applied.expect("applied").contains("was applied: drainTimeout"));
 
+    // The refused file is still there, and the keeper must not apply it now.
     standby.signal(Signal::SIGCONT);
-    wait_until("its keeper answers", secs(30), || !standby.status_text().1.contains("hangs"));
+    wait_until("its keeper answers", secs(30), || !hangs(standby));
     let handover = standby.hand_over(&["--to", standby.id()]);
     assert!(handover.success && standby.has_vip(), "{}", handover.stderr);
 }
