@@ -298,7 +298,7 @@ fn a_reload_adds_and_removes_addresses_while_others_are_held() {
 
 #[test]
 #[needs(Namespaces)]
-fn a_file_that_hangs_costs_only_one_process() {
+fn a_file_that_hangs_costs_one_process_and_is_refused() {
     network();
     sh("mkfifo -m 600 /run/addresses"); // nobody writes it, so a read never ends
     let mut k = reloading_keeper(&eight_addresses()[..1], "/run/addresses");
@@ -309,6 +309,10 @@ fn a_file_that_hangs_costs_only_one_process() {
     k.send(ToKeeper::Ping);
     k.expect_message("the reply to the ping", |message| *message == FromKeeper::Pong);
     assert_eq!(children(k.pid.as_raw()).len(), 1);
+
+    let mut reports = std::iter::from_fn(|| k.report(with_margin(Duration::from_secs(20))));
+    let reply = reports.find(|report| matches!(report, FromKeeper::Reloaded(_)));
+    assert_eq!(reply, Some(FromKeeper::Reloaded(Err(KeeperReloadError::InvalidFile))));
 }
 
 /// Returns how often the keeper wakes per second and its CPU time in µs, while it holds the

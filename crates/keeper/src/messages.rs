@@ -320,8 +320,11 @@ pub enum RefusalReason {
 /// Why the keeper could not use the changed configuration file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum KeeperReloadError {
-    /// The file can't be read or is invalid. The keeper has logged the details.
-    #[error("the keeper process can't use the file (see the log for details)")]
+    /// The file is invalid, has changed since the daemon read it, or can't be read in time. The
+    /// keeper logs the details, unless the time has run out.
+    #[error(
+        "the keeper process can't use the file: it has changed meanwhile, or can't be read in time (see the log)"
+    )]
     InvalidFile,
     /// Another keeper has locked this new VIP.
     #[error("another kube-vip process on this host has {0}")]

@@ -24,7 +24,7 @@ const ALLOWED: &[c_long] = &[
     SYS_faccessat, SYS_fstat, SYS_getcwd, SYS_getdents64, SYS_lseek, SYS_readlinkat, SYS_statx,
     // Waiting, and time
     SYS_clock_gettime, SYS_clock_nanosleep, SYS_futex, SYS_nanosleep, SYS_ppoll,
-    SYS_restart_syscall, SYS_sched_yield, SYS_timerfd_settime,
+    SYS_restart_syscall, SYS_sched_yield, SYS_setitimer, SYS_timerfd_settime,
     // Memory
     SYS_brk, SYS_madvise, SYS_mlockall, SYS_mprotect, SYS_mremap, SYS_munmap,
     // Threads and readers
@@ -36,8 +36,8 @@ const ALLOWED: &[c_long] = &[
 #[cfg(target_arch = "x86_64")]
 #[rustfmt::skip]
 const ALLOWED_HERE: &[c_long] = &[
-    SYS_access, SYS_fork, SYS_geteuid, SYS_getuid, SYS_lstat, SYS_mmap, SYS_newfstatat, SYS_poll,
-    SYS_readlink, SYS_stat,
+    SYS_access, SYS_alarm, SYS_fork, SYS_geteuid, SYS_getuid, SYS_lstat, SYS_mmap, SYS_newfstatat,
+    SYS_poll, SYS_readlink, SYS_stat,
 ];
 #[cfg(target_arch = "arm")]
 #[rustfmt::skip]

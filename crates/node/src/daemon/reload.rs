@@ -226,9 +226,10 @@ impl Daemon {
         if let Err(why) = keeper_result
             && self.node.concerns_keeper(&new, &inventory)
         {
-            // Give the load balancer its old configuration back. No error is expected, because the
-            // load balancer had those ports a moment ago.
-            let _ = self.balancer.apply_config((&*running).into()).await;
+            // This only fails if another program has taken an old port meanwhile.
+            if let Err(error) = self.balancer.apply_config((&*running).into()).await {
+                error!("the load balancers keep the refused file until the next reload: {error}");
+            }
             return Err(why);
         }
 
