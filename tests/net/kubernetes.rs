@@ -583,7 +583,10 @@ fn register_node(cluster: &Kubernetes, name: &str, address: &str) {
     ));
 }
 
-/// A frozen keeper makes changes wait, so that they meet, or fail.
+/// The file from which the keeper of n2 reads the VIPs of Services.
+const SERVICE_LIST: &str = "/run/kube-vip/n2.services";
+
+/// A frozen keeper makes changes wait, so that they meet.
 #[test]
 #[needs(Namespaces, Kubernetes)]
 fn the_keeper_learns_every_service_and_node() {
@@ -601,7 +604,7 @@ fn the_keeper_learns_every_service_and_node() {
     register_node(&cluster, "n3", "10.99.0.9");
     node.signal_daemon(Signal::SIGHUP);
     create("b");
-    node.wait_for_log("can't apply the new list of nodes", MOVE);
+    wait_until("the first address expires", MOVE, || !node.host.has(WEB));
     node.signal(Signal::SIGCONT);
     wait_until("it has the new address", MOVE, || node.host.has(LAST));
     node.wait_for_log("sending the Raft log to n3", MOVE);
@@ -609,11 +612,36 @@ fn the_keeper_learns_every_service_and_node() {
     // The keeper reads of a deleted Service too late, when its address is in use again.
     node.signal(Signal::SIGSTOP);
     cluster.kubectl_ok("delete service b --wait=false");
-    node.wait_for_log("can't apply the addresses of Kubernetes Services", MOVE);
+    wait_until("the keeper's list lacks the address", MOVE, || {
+        !std::fs::read_to_string(SERVICE_LIST).expect("it has a list").contains(&LAST.to_string())
+    });
     create("c");
     wait_until("the address expires", MOVE, || !node.host.has(LAST));
     node.signal(Signal::SIGCONT);
     wait_until("it has the VIP again", MOVE, || node.host.has(LAST));
+}
+
+#[test]
+#[needs(Namespaces, Kubernetes)]
+fn a_change_that_has_not_reached_the_keeper_is_tried_again() {
+    let (cluster, nodes, watch) = start_with_service(&Lab::new(), 1);
+    let node = &nodes[0];
+    watch.wait_answer(secs(60));
+
+    // The daemon can't write the list.
+    node.host.sh(&format!("rm {SERVICE_LIST} && mkdir {SERVICE_LIST}"));
+    cluster.create(&service("b", &format!("loadBalancerIP: {LAST},"), &cluster.hosts[0], None));
+    node.wait_for_log("can't apply the addresses of Kubernetes Services", MOVE);
+    node.host.sh(&format!("rmdir {SERVICE_LIST}"));
+    wait_until("it has the new address", MOVE, || node.host.has(LAST));
+
+    // The keeper hangs while it reads the list.
+    node.host.sh(&format!("mv {SERVICE_LIST} {SERVICE_LIST}.good && mkfifo {SERVICE_LIST}"));
+    register_node(&cluster, "n3", "10.99.0.9");
+    node.wait_for_log("can't apply the new list of nodes", MOVE);
+    assert!(node.host.has(WEB) && node.host.has(LAST));
+    node.host.sh(&format!("mv {SERVICE_LIST}.good {SERVICE_LIST}"));
+    node.wait_for_log("sending the Raft log to n3", MOVE);
 }
 
 #[test]
