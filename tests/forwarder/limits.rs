@@ -165,12 +165,18 @@ impl log::Log for Warnings {
     fn flush(&self) {}
 }
 
+/// Returns a function that lists the lines which were logged since this call.
+pub fn collect_log() -> impl Fn() -> Vec<String> {
+    log::set_logger(&WARNINGS).expect("no logger yet");
+    log::set_max_level(log::LevelFilter::Info);
+    || WARNINGS.0.lock().expect("unpoisoned").clone()
+}
+
 #[test]
 #[needs(Namespaces)]
 fn running_out_of_local_ports_is_not_the_backends_fault() {
     lab::sh("ip link set lo up");
-    log::set_logger(&WARNINGS).expect("no logger yet");
-    log::set_max_level(log::LevelFilter::Info);
+    let log = collect_log();
     let rig = Rig::new(&[backend(echo), backend(echo)]);
     let first: SocketAddr = rig.counters().backends[0].address.expect("an address");
     lab::sh("echo '20000 20003' > /proc/sys/net/ipv4/ip_local_port_range");
@@ -208,7 +214,7 @@ fn running_out_of_local_ports_is_not_the_backends_fault() {
         "nothing is wrong with the backends"
     );
     assert_eq!((s.backends[0].connected, s.backends[1].connected, s.no_backend), (0, 4, 3));
-    let told = WARNINGS.0.lock().expect("unpoisoned").clone();
+    let told = log();
     assert!(
         told.len() == 1 && told[0].contains("ip_local_port_range"),
         "one line with the cause: {told:?}"

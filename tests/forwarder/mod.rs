@@ -4,6 +4,7 @@
 mod bytes;
 mod choice;
 mod ends;
+mod freezes;
 mod limits;
 mod moves;
 mod paths;
@@ -19,6 +20,7 @@ mod stops;
 mod turns;
 mod udp;
 mod vip;
+mod waiting;
 
 use std::io::Read;
 use std::process::ExitCode;

@@ -2,12 +2,12 @@
 use kube_vip_balancer::health::CheckedBackendId;
 use kube_vip_balancer::{
     BackendHealth, Forwarder, ForwarderConfig, ForwarderHandle, ForwarderLimits, ForwarderOptions,
-    ListenError, start_forwarder,
+    HoldDeadline, ListenError, start_forwarder,
 };
 use kube_vip_config::{BackendTarget, BalancerConfig, BindAddress, HealthCheck};
 use kube_vip_status::BalancerStatus;
 use kube_vip_sys::epoll::{self, PollInterest};
-use kube_vip_sys::reactor;
+use kube_vip_sys::{clock, reactor};
 use socket2::{Domain, SockFilter, SockRef, Socket, Type};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -146,10 +146,15 @@ impl Rig {
         std::mem::forget(self.control.call(async |forwarder| work(&forwarder)));
     }
 
+    /// Reports that `vip` is held, without a deadline.
+    pub fn serve(&self, vip: IpAddr) {
+        self.control.start_serving(vip, HoldDeadline::new(clock::Instant::NEVER));
+    }
+
     /// Reports that the VIP is held from now on, or was lost.
     pub fn hold(&self, yes: bool) {
         if yes {
-            self.control.start_serving(VIP);
+            self.serve(VIP);
         } else {
             reactor::block_on(self.control.stop_serving(VIP)).expect("epoll works");
         }

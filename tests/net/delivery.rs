@@ -12,8 +12,9 @@ use lab::net::VIP4;
 use lab::{Cluster, CommandOutput, Host, Lab, Node, NodeConfig, never_within, secs, wait_until};
 use nix::sys::signal::Signal;
 use socket2::SockRef;
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::fd::AsFd;
 
 const WAITING: &str = "waiting for a backend to take an upload";
 
@@ -83,6 +84,42 @@ fn timed_a_client_is_reset_although_its_data_still_waits() {
     let (_cluster, upload) = cut_by_handover();
     assert!(tcp::is_closed(&upload.client), "the reset comes before the VIP moves");
     assert_eq!(wait_for_error(&upload.client), ErrorKind::ConnectionReset);
+}
+
+/// The client would repeat its command at the next holder, and then send a newer one. The former
+/// holder wakes up without its network, so it can't learn of the move at once.
+#[test]
+#[needs(Namespaces)]
+fn a_holder_that_thaws_after_a_move_forwards_no_old_command() {
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| {
+        config.balancer("cache", 80, true, &["{address: 127.0.0.1, port: 8080}".to_owned()]);
+    });
+    let old = cluster.wait_settled();
+    let holder = &cluster.nodes[old];
+    let listener = holder.host.enter(|| TcpListener::bind("127.0.0.1:8080").expect("a port"));
+    let mut client = connect(&cluster.client, VIP4, 80).expect("the VIP answers");
+    let mut server = with_timeouts(listener.accept().expect("the node connects").0);
+    server.write_all(b"+PONG").expect("write");
+    client.read_exact(&mut [0; 5]).expect("read");
+
+    holder.signal_daemon(Signal::SIGSTOP);
+    wait_until("it is frozen", LONG, || is_frozen(holder.daemon_pid()));
+    send(&mut client, 10);
+    cluster.wait_holder_other_than(old);
+
+    holder.host.detach();
+    holder.signal_daemon(Signal::SIGCONT);
+    holder.wait_status();
+    never_within("the command", secs(2), || (tcp::count_unread(server.as_fd()) > 0).then_some(()));
+
+    holder.host.attach();
+    assert_eq!(read_out(&mut server), (vec![], Err(ErrorKind::ConnectionReset)));
+}
+
+/// Returns true if all threads of a process have stopped.
+fn is_frozen(pid: i32) -> bool {
+    let states = lab::sh(&format!("grep -h State: /proc/{pid}/task/*/status"));
+    states.lines().all(|state| state.contains("(stopped)"))
 }
 
 #[test]

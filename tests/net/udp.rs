@@ -59,6 +59,26 @@ fn dns_servers_share_an_address_and_one_of_them_can_die() {
     );
 }
 
+/// The server has no upstream, so it refuses all but its local names.
+#[test]
+#[needs(Namespaces, Program("dnsmasq"))]
+fn status_reports_no_outage_while_failing_dns_servers_answer_local_names() {
+    let lab = Lab::new();
+    let host = lab.host("dns");
+    let server = dnsmasq(&host);
+    let cluster = cluster(&lab, 53, std::slice::from_ref(&host), "healthCheck: {dns: example.org}");
+    let holder = &cluster.nodes[cluster.wait_settled()];
+
+    wait_until("the local name resolves", secs(30), || answering_node(&cluster).is_some());
+    holder.wait_status_says("on n1, n2 and n3, and get the clients anyway");
+    wait_until("status is Degraded", secs(30), || holder.status_text().0 == 3);
+    let (_, text) = holder.status_text();
+    assert!(!text.contains("get no answer"), "{text}");
+
+    server.signal(Signal::SIGKILL);
+    holder.wait_status_says("has no working backend, so its clients get no answer");
+}
+
 /// Like WireGuard and QUIC, this server identifies clients by what they send and not by their
 /// address. It only answers clients that have greeted it before.
 fn session_server(host: &Host) {

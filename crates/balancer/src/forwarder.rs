@@ -16,7 +16,8 @@ use super::task_spawner::TaskSpawner;
 use super::vip_monitor::{FailingCheck, FailingChecks, VipMonitor};
 use super::{BackendHealth, CheckFailures, CheckResult, HealthSummary};
 use super::{ForwarderConfig, ForwarderOptions, ForwardingEngine, ListenError};
-use crate::forwarder_handle::{ForwarderTask, VipChange};
+use crate::forwarder_handle::ForwarderTask;
+use crate::moves::VipChange;
 use event_listener::Event;
 use futures_channel::mpsc::UnboundedReceiver;
 use kube_vip_config::BalancerConfig;
@@ -294,11 +295,13 @@ fn pass_findings_to(
         let CheckSubject::Backend(backend) = subject else { return };
         let health = match finding {
             HealthFinding::Up => BackendHealth::Up,
-            HealthFinding::Down { reason, since, has_declined, .. } => {
+            HealthFinding::Down { reason, since, has_declined, is_refused, .. } => {
                 let mut by_balancer = failing_since.borrow_mut();
                 by_balancer.entry(backend.balancer.clone()).or_default().record(since);
                 if has_declined {
                     BackendHealth::Declined(reason)
+                } else if is_refused {
+                    BackendHealth::Refused(reason)
                 } else {
                     BackendHealth::Down(reason)
                 }

@@ -1,9 +1,8 @@
 //! Stops the forwarder: lets the backends take what the clients have sent, and closes the rest.
 
 use super::Forwarder;
-use super::connection::{CONN_ABANDONED, CONN_MUST_RESET};
+use super::connection::{CONN_ABANDONED, CONN_MUST_RESET, ConnectionStage, ForwardedConnection};
 use super::engine::ForwardingEngine;
-use super::listener::ListenSocket;
 use kube_vip_sys::clock::now;
 use kube_vip_sys::reactor::sleep;
 use std::rc::Rc;
@@ -19,23 +18,27 @@ impl Forwarder {
     /// See [`ForwarderHandle::finish_deliveries`](super::ForwarderHandle::finish_deliveries).
     pub(super) async fn finish_deliveries(self: Rc<Self>) {
         self.engine().abandon_all_clients();
-        if self.engine().has_finished_upload() {
-            log::info!("waiting for a backend to take an upload; a second signal skips the wait");
-        }
 
         let mut deadline = now() + UNFINISHED_DELIVERY_TIME;
-        while self.engine().has_clients() {
+        let mut is_wait_logged = false;
+        loop {
+            self.engine().give_up_unwanted_places();
+            if self.engine().open_connections() == 0 {
+                return;
+            }
+
             if self.engine().has_finished_upload() {
                 deadline = now() + UNFINISHED_DELIVERY_TIME;
-            } else if now() >= deadline {
-                log::warn!("stopping before a backend has taken all data of an unfinished upload");
-                if self.engine().open_connections() == 0 {
-                    return;
+                if !is_wait_logged {
+                    is_wait_logged = true;
+                    log::info!(
+                        "waiting for a backend to take an upload; a second signal skips the wait"
+                    );
                 }
-
-                // A finished upload may wait for a place behind `maxConnections`.
-                self.engine().end_all_connections();
+            } else if now() >= deadline {
                 deadline = now() + UNFINISHED_DELIVERY_TIME;
+                self.engine().end_stalled_deliveries();
+                continue;
             }
             sleep(DELIVERY_POLL_INTERVAL).await;
         }
@@ -43,34 +46,48 @@ impl Forwarder {
 }
 
 impl ForwardingEngine {
-    /// [Abandons](CONN_ABANDONED) all clients. A listening socket is closed as soon as no client
-    /// waits there, because a waiting client may have finished its upload.
+    /// [Abandons](CONN_ABANDONED) all clients, and closes the listening sockets.
     fn abandon_all_clients(&mut self) {
-        for socket_index in 0..self.sockets.len() {
-            let is_served = self.is_served(socket_index);
-            let Some(socket) = &mut self.sockets[socket_index] else { continue };
-            if is_served {
-                socket.abandon_clients();
-            }
-            if !socket.has_abandoned_clients {
-                self.close_socket(socket_index);
-            }
-        }
         self.stopped = true;
 
+        // The connections come first, because the waiting clients may need their descriptors.
         for key in self.flag_connections(CONN_ABANDONED, &|_| true) {
-            self.enqueue_connection(key);
+            self.run_connection(key);
+        }
+        for socket_index in 0..self.sockets.len() {
+            self.close_socket(socket_index);
         }
     }
 
-    /// Returns true if a TCP client has a connection, or may be waiting to be accepted.
-    fn has_clients(&self) -> bool {
-        !self.connections.is_empty() || self.sockets.iter().flatten().any(ListenSocket::has_clients)
+    /// Ends the connections that only keep their place, unless another request waits for it.
+    fn give_up_unwanted_places(&mut self) {
+        let keeps_place = |conn: &ForwardedConnection| conn.stage == ConnectionStage::AwaitingClose;
+        for key in self.find_connections(&keeps_place) {
+            let Some(conn) = self.connections.get_mut(key) else { continue };
+            if !self.listeners[conn.listener].has_client_without_backend() {
+                self.end_broken_connection(key);
+            }
+        }
     }
 
-    /// Returns true if a backend still has to take an upload that its client has finished.
+    /// Returns true if a backend still has to take an upload that its client has finished, or works
+    /// on one while another waits.
     fn has_finished_upload(&mut self) -> bool {
         self.connections.iter_mut().any(|(_, conn)| conn.has_finished_upload())
+    }
+
+    /// Ends all connections but those that wait for a place, which are finished uploads.
+    fn end_stalled_deliveries(&mut self) {
+        let stalled = self.flag_connections(CONN_MUST_RESET, &|conn| {
+            conn.stage != ConnectionStage::AwaitingPlace
+        });
+        if !stalled.is_empty() {
+            log::warn!("stopping before a backend has taken all data of an unfinished upload");
+        }
+
+        for key in stalled {
+            self.end_for_exit(key);
+        }
     }
 
     /// Closes the listeners and resets every client.
@@ -79,10 +96,6 @@ impl ForwardingEngine {
         for socket_index in 0..self.sockets.len() {
             self.close_socket(socket_index);
         }
-        self.end_all_connections();
-    }
-
-    fn end_all_connections(&mut self) {
         for key in self.flag_connections(CONN_MUST_RESET, &|_| true) {
             self.end_for_exit(key);
         }

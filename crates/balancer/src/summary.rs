@@ -3,7 +3,7 @@
 use crate::FailingChecks;
 use kube_vip_common::text::join_all;
 use kube_vip_holds::Instant;
-use kube_vip_status::{BackendState, BackendStatus};
+use kube_vip_status::{BackendState, BackendStatus, BalancerStatus};
 use std::collections::BTreeMap;
 
 /// Maximum number of backends that a [`PoolState`] names.
@@ -50,6 +50,8 @@ pub enum PoolState {
     Pending,
     /// No health check rules out all backends, but the last connection to each backend has failed.
     Refusing(String),
+    /// Each backend fails its `dns` check, but clients may still get answers.
+    LastResort(String),
     /// Each backend fails its checks, has no address, or has the weight 0.
     Dead(String),
 }
@@ -57,7 +59,8 @@ pub enum PoolState {
 impl PoolState {
     /// Sums up the states of a load balancer's backends. `passes_checks` is true if the health
     /// checks allow connections to at least one backend.
-    pub(crate) fn new(backends: &[BackendStatus], passes_checks: bool) -> Self {
+    pub(crate) fn new(balancer: &BalancerStatus, passes_checks: bool) -> Self {
+        let backends = &balancer.backends;
         let mut usable = backends.iter().filter(|backend| backend.takes_clients());
         if usable.clone().any(|backend| backend.state == BackendState::Up) {
             return Self::Working;
@@ -67,14 +70,20 @@ impl PoolState {
         }
 
         let errors = join_all(backends.iter().take(MAX_NAMED_BACKENDS).map(describe));
-        if passes_checks { Self::Refusing(errors) } else { Self::Dead(errors) }
+        if passes_checks {
+            Self::Refusing(errors)
+        } else if balancer.is_last_resort {
+            Self::LastResort(errors)
+        } else {
+            Self::Dead(errors)
+        }
     }
 
-    /// Returns some backends with their errors, if clients get no backend.
+    /// Returns some backends with their errors, if none works.
     pub fn errors(&self) -> Option<&str> {
         match self {
             Self::Working | Self::Pending => None,
-            Self::Refusing(errors) | Self::Dead(errors) => Some(errors),
+            Self::Refusing(errors) | Self::LastResort(errors) | Self::Dead(errors) => Some(errors),
         }
     }
 }

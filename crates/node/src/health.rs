@@ -27,6 +27,14 @@ pub(crate) struct Failure {
     pub balancer: Option<String>,
 }
 
+/// What the core says about this node and a VIP.
+#[derive(Clone, Copy)]
+pub(crate) struct Standing {
+    pub is_holder: bool,
+    /// For a while, a load balancer of the VIP has worked on a peer, but not here.
+    pub has_better_peer: bool,
+}
+
 impl Health {
     /// Stores the newest results, and records since when each load balancer has had no working
     /// backend.
@@ -78,7 +86,10 @@ impl Health {
             // Skip a load balancer without health checks: no standby would know whether its own
             // backends work any better.
             let Some(check) = balancer.health_checks.first() else { continue };
-            let Some(PoolState::Dead(_)) = self.summary.pools.get(&balancer.name) else { continue };
+            let pool = self.summary.pools.get(&balancer.name);
+            if !matches!(pool, Some(PoolState::Dead(_) | PoolState::LastResort(_))) {
+                continue;
+            }
 
             // Only the VIPs that the nodes vote on (`Sessions`) move because of their backends.
             let voted_on = inventory.vips.iter().filter(|vip| vip.source == HoldSource::Sessions);
@@ -133,7 +144,10 @@ impl Health {
         for balancer in config.balancers.iter().filter(|balancer| vip.is_served_by(balancer)) {
             let is_closed = closed.iter().any(|socket| socket.name == balancer.name);
             let pool = self.summary.pools.get(&balancer.name);
-            if !is_closed && pool.is_some_and(|pool| pool.errors().is_none()) {
+            let may_answer = |pool: &PoolState| {
+                pool.errors().is_none() || matches!(pool, PoolState::LastResort(_))
+            };
+            if !is_closed && pool.is_some_and(may_answer) {
                 return true;
             }
             dead_ports.push(balancer.port);
@@ -151,7 +165,7 @@ impl Health {
         &self,
         config: &Config,
         vip: &Vip,
-        is_holder: bool,
+        standing: Standing,
     ) -> Vec<Failure> {
         // The VIPs of Kubernetes Services have neither health checks nor load balancers.
         if vip.origin != Origin::File {
@@ -160,7 +174,7 @@ impl Health {
 
         let balancers = config.balancers.iter().filter(|balancer| vip.is_served_by(balancer));
         let of_balancers =
-            balancers.filter_map(|balancer| self.find_pool_failure(&balancer.name, is_holder));
+            balancers.filter_map(|balancer| self.find_pool_failure(&balancer.name, standing));
         self.find_failed_check(vip.address()).into_iter().chain(of_balancers).collect()
     }
 
@@ -179,11 +193,15 @@ impl Health {
     }
 
     /// Returns a failure if the load balancer `name` has no working backend.
-    fn find_pool_failure(&self, name: &str, is_holder: bool) -> Option<Failure> {
+    fn find_pool_failure(&self, name: &str, standing: Standing) -> Option<Failure> {
         let pool = self.summary.pools.get(name)?;
         // Ignore `Refusing` on a standby. That state comes from failed client connections, and may
         // be outdated, because a standby has no clients whose success would clear it.
-        if matches!(pool, PoolState::Refusing(_)) && !is_holder {
+        if matches!(pool, PoolState::Refusing(_)) && !standing.is_holder {
+            return None;
+        }
+        // The backends probably lack the Internet. If they work for a peer, this node lacks them.
+        if matches!(pool, PoolState::LastResort(_)) && !standing.has_better_peer {
             return None;
         }
 

@@ -11,7 +11,8 @@ use crate::pair::Pair;
 use crate::report::hook_files::HookFiles;
 use crate::spread::{Spread, SpreadWork};
 use futures_channel::oneshot;
-use kube_vip_keeper::KeeperReloadError;
+use kube_vip_balancer::HoldDeadline;
+use kube_vip_keeper::{HoldSource, KeeperReloadError};
 use kube_vip_status::NodeFacts;
 use smol::lock::Mutex;
 use std::cell::{Cell, RefCell};
@@ -34,6 +35,8 @@ pub struct Node {
     pub(crate) hook_files: HookFiles,
     pub(crate) spread: Rc<SpreadWork>,
     pub(crate) health: RefCell<Health>,
+    /// The deadline of each [`HoldSource`], shared with the forwarder.
+    pub(crate) hold_deadlines: [HoldDeadline; HoldSource::ALL.len()],
     pub(crate) outages: RefCell<Outages>,
     /// What the peers were last told.
     pub(crate) published: RefCell<Option<Arc<NodeFacts>>>,

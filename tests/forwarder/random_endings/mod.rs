@@ -1,7 +1,9 @@
 //! Both peers of each connection follow a random plan: sizes, pauses, buffers, and one of eight ways
 //! to end. Meanwhile the VIP may move, or the forwarder may stop. [`rules`] says what must hold.
+//! [`crowds`] does the same with many clients that wait behind `maxConnections`.
 //!
 //! `$FIRST_SEED` and `$SEEDS` choose the connections. A seed repeats the plans, but not the timing.
+mod crowds;
 mod peer;
 mod plans;
 mod rules;
@@ -18,7 +20,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
 
-const PARALLEL_CONNECTIONS: usize = 40;
+const PARALLEL_SEEDS: usize = 40;
 
 /// A forwarder and its backend.
 struct Site {
@@ -127,21 +129,16 @@ fn read_number(variable: &str, default: u64) -> u64 {
     std::env::var(variable).map_or(default, |text| text.parse().expect("a number"))
 }
 
-#[test]
-#[needs(Namespaces, Processor)]
-fn no_ending_loses_data_or_hangs() {
-    lab::sh("ip link set lo up mtu 1500");
-    let (site, pattern) = (Site::start(), Pattern::new(10));
-
+/// Runs `usual_count` seeds, several at once, and fails if `run` describes a fault for one of them.
+fn search(usual_count: u64, run: impl Fn(u64) -> Option<String> + Sync) {
     let first_seed = read_number("FIRST_SEED", 0);
-    let seeds = first_seed..first_seed + read_number("SEEDS", searches::size(400, 800));
+    let seeds = first_seed..first_seed + read_number("SEEDS", usual_count);
     let failures = Mutex::new(Vec::new());
     thread::scope(|scope| {
-        for worker in 0..PARALLEL_CONNECTIONS {
-            let own_seeds = seeds.clone().skip(worker).step_by(PARALLEL_CONNECTIONS);
+        for worker in 0..PARALLEL_SEEDS {
+            let own_seeds = seeds.clone().skip(worker).step_by(PARALLEL_SEEDS);
             scope.spawn(|| {
-                let found: Vec<_> =
-                    own_seeds.filter_map(|seed| run_seed(seed, &site, &pattern)).collect();
+                let found: Vec<_> = own_seeds.filter_map(&run).collect();
                 failures.lock().expect("no panic").extend(found);
             });
         }
@@ -149,5 +146,20 @@ fn no_ending_loses_data_or_hangs() {
 
     let failures = failures.into_inner().expect("no panic");
     assert!(failures.is_empty(), "{} have failed, such as {}", failures.len(), failures[0]);
+}
+
+#[test]
+#[needs(Namespaces, Processor)]
+fn no_ending_loses_data_or_hangs() {
+    lab::sh("ip link set lo up mtu 1500");
+    let (site, pattern) = (Site::start(), Pattern::new(10));
+    search(searches::size(400, 800), |seed| run_seed(seed, &site, &pattern));
     site.wait_until_empty();
+}
+
+#[test]
+#[needs(Namespaces, NoEmulator, Processor)]
+fn no_crowd_overruns_a_backend_or_loses_a_job() {
+    lab::sh("ip link set lo up mtu 1500");
+    search(searches::size(120, 400), crowds::run_seed);
 }

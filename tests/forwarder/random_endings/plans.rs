@@ -68,7 +68,7 @@ pub struct Plan {
     pub ending_delay: Duration,
 }
 
-fn pick<T: Copy>(rng: &mut fastrand::Rng, choices: &[T]) -> T {
+pub fn pick<T: Copy>(rng: &mut fastrand::Rng, choices: &[T]) -> T {
     choices[rng.usize(..choices.len())]
 }
 

@@ -1,6 +1,6 @@
 //! Connects a client to a backend: tries one after the other, and sends the PROXY header.
 
-use super::{CONN_EXPIRED, ConnectionSide, ConnectionStage};
+use super::{CONN_EXPIRED, CONN_HAS_TRIED, ConnectionSide, ConnectionStage};
 use crate::engine::{ForwardingEngine, event_token};
 use crate::pool::{NO_BACKEND_SLOT, PickRequest, TriedBackends};
 use crate::proxy_protocol::{self, ProxiedAddresses};
@@ -21,16 +21,26 @@ enum ConnectAttempt {
 }
 
 impl ForwardingEngine {
+    /// Lets a connection that has waited try all backends.
+    pub(crate) fn begin_round_of_backends(&mut self, key: SlabKey) {
+        let Some(conn) = self.connections.get_mut(key) else { return };
+        conn.stage = ConnectionStage::Connecting;
+        conn.tried = TriedBackends::default();
+        conn.flags &= !CONN_EXPIRED;
+        self.connect_next_backend(key);
+    }
+
     /// Starts to connect to the next backend that this connection hasn't tried. If there is
     /// none, the client waits for a retry, or is reset.
     pub(crate) fn connect_next_backend(&mut self, key: SlabKey) {
         while let Some(conn) = self.connections.get_mut(key) {
             // A client that has reset may have repeated its request, and sent newer ones since.
             let has_given_up = conn.client.has_flag(DEAD) && !conn.client.has_flag(FIN_RECEIVED);
-            if has_given_up {
+            if has_given_up && conn.has_flag(CONN_HAS_TRIED) {
                 self.reset_connection(key);
                 return;
             }
+            conn.flags |= CONN_HAS_TRIED;
 
             let pool = &mut self.listeners[conn.listener].pool;
             let mut request = PickRequest {
@@ -51,15 +61,16 @@ impl ForwardingEngine {
         }
     }
 
-    /// Lets the client wait for another round through the backends, or resets it if that is
-    /// hopeless.
+    /// Lets the client wait for a place or for another round through the backends, or resets it if
+    /// that is hopeless.
     fn on_no_backend_left(&mut self, key: SlabKey) {
         let Some(conn) = self.connections.get_mut(key) else { return };
         let listener = &mut self.listeners[conn.listener];
 
-        if conn.retries_left > 0 && listener.pool.has_usable_backend() {
+        if listener.pool.is_full(self.now) {
+            self.wait_for_place(key);
+        } else if conn.retries_left > 0 && listener.pool.has_usable_backend() {
             conn.stage = ConnectionStage::AwaitingRetry;
-            conn.tried = TriedBackends::default();
             conn.retries_left -= 1;
         } else {
             listener.counters.no_backend += 1;
@@ -159,7 +170,10 @@ impl ForwardingEngine {
         }
 
         // A socket becomes writable when its connect has succeeded.
-        if conn.backend.has_flag(WRITABLE) { self.on_backend_connected(key) } else { 0 }
+        if !conn.backend.has_flag(WRITABLE) || self.hold_back_request(key) {
+            return 0;
+        }
+        self.on_backend_connected(key)
     }
 
     /// Starts to forward after the backend has accepted the connection. Returns the number of bytes

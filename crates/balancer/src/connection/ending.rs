@@ -6,8 +6,9 @@ use super::ending_rules::{
 };
 use super::{CONN_ABANDONED, ConnectionSide, ConnectionStage, ForwardedConnection};
 use crate::engine::ForwardingEngine;
+use crate::pool::{BackendPool, PoolBackend};
 use crate::slab::SlabKey;
-use crate::transfer::{ConnectionHalf, DEAD, FIN_RECEIVED, FIN_SENT, READABLE};
+use crate::transfer::{ConnectionHalf, DEAD, FIN_RECEIVED, FIN_SENT, READABLE, TransferStep};
 use kube_vip_sys::tcp;
 use std::time::Duration;
 
@@ -55,10 +56,11 @@ impl ForwardedConnection {
 
     /// Returns true if the client is abandoned, and has left nothing that a backend should get.
     pub(super) fn is_obsolete(&self) -> bool {
-        if !self.has_flag(CONN_ABANDONED) {
-            return false;
-        }
+        self.has_flag(CONN_ABANDONED) && self.would_be_obsolete()
+    }
 
+    /// Returns true if the backend should get nothing more once the client is abandoned.
+    fn would_be_obsolete(&self) -> bool {
         let is_finished = self.client.has_flag(FIN_RECEIVED);
         AbandonedRequest { is_finished, backend: self.backend_role() }.is_obsolete()
     }
@@ -86,6 +88,13 @@ impl ForwardedConnection {
         self.is_open() && self.client.has_flag(FIN_RECEIVED)
     }
 
+    /// Returns true if the backend of this broken connection has `maxConnections`, and may still
+    /// work on the request. See [`Breakage::keeps_place`].
+    fn keeps_place(&self, pool: &BackendPool) -> bool {
+        let is_limited = pool.get(self.backend_slot).is_some_and(PoolBackend::is_limited);
+        is_limited && !self.backend.has_peer_closed() && self.breakage().keeps_place()
+    }
+
     /// Closes the socket of an abandoned client. See [`AbandonedDownload::can_linger`].
     fn close_client(&mut self, can_linger: bool) {
         let Some(fd) = self.client.fd() else { return };
@@ -101,6 +110,29 @@ impl ForwardedConnection {
 }
 
 impl ForwardingEngine {
+    /// Returns true if the connection has to skip its turn, because its VIP is
+    /// [in doubt](crate::moves), and a move would drop its request.
+    pub(super) fn hold_back_request(&mut self, key: SlabKey) -> bool {
+        if self.doubtful_vips.is_empty() {
+            return false;
+        }
+
+        let Some(conn) = self.connections.get_mut(key) else { return false };
+        let is_in_doubt = conn.local_address.is_some_and(|vip| self.doubtful_vips.contains(&vip));
+        if !is_in_doubt || conn.has_flag(CONN_ABANDONED) {
+            return false;
+        }
+
+        // Once the backend counts as connected, a move would deliver whatever arrives.
+        let has_request = !conn.is_open() || conn.client.has_data_to_pass();
+        if !has_request || !conn.would_be_obsolete() {
+            return false;
+        }
+
+        conn.last_active = self.now;
+        true
+    }
+
     /// Ends a broken connection as soon as the side that is left has all its data.
     pub(super) fn end_after_delivery(&mut self, key: SlabKey) {
         let Some(conn) = self.connections.get_mut(key) else { return };
@@ -112,7 +144,7 @@ impl ForwardingEngine {
         }
 
         if conn.count_unacknowledged() == 0 {
-            self.end_broken_connection(key);
+            self.on_delivered(key);
             return;
         }
 
@@ -122,8 +154,31 @@ impl ForwardingEngine {
         }
     }
 
+    /// Ends a broken connection whose data is delivered, unless it keeps its place.
+    pub(super) fn on_delivered(&mut self, key: SlabKey) {
+        let Some(conn) = self.connections.get_mut(key) else { return };
+        if conn.keeps_place(&self.listeners[conn.listener].pool) {
+            conn.stage = ConnectionStage::AwaitingClose;
+        } else {
+            self.end_broken_connection(key);
+        }
+    }
+
+    /// Reads the answer to an abandoned request that keeps its place. A backend that is stuck in a
+    /// write would never close. This doesn't count as activity, so an endless answer expires.
+    pub(super) fn discard_answer(&mut self, key: SlabKey) {
+        let Some(conn) = self.connections.get_mut(key) else { return };
+        if !conn.keeps_place(&self.listeners[conn.listener].pool) {
+            return;
+        }
+
+        if conn.backend.discard_once(&mut self.scratch) == TransferStep::Again {
+            self.enqueue_connection(key);
+        }
+    }
+
     /// Ends a broken connection whose data is delivered.
-    pub(super) fn end_broken_connection(&mut self, key: SlabKey) {
+    pub(crate) fn end_broken_connection(&mut self, key: SlabKey) {
         let Some(conn) = self.connections.get_mut(key) else { return };
         let close_with = conn.breakage().close_with();
         self.end_connection(key, close_with);

@@ -69,6 +69,16 @@ impl Breakage {
         self.survivor == ConnectionSide::Backend && (self.gone_sent_fin || self.is_abandoned)
     }
 
+    /// Returns true if the connection keeps its place at a backend with `maxConnections` until that
+    /// backend closes. It still works on a request that it has acknowledged.
+    ///
+    /// A client that has left by itself refuses an answer, which ends the connection as it would
+    /// without a load balancer. An abandoned one may have wanted the answer, so that is discarded.
+    pub(super) fn keeps_place(self) -> bool {
+        let has_finished_request = self.survivor == ConnectionSide::Backend && self.gone_sent_fin;
+        has_finished_request && (self.is_abandoned || self.is_normal_close())
+    }
+
     /// Returns how long to wait while the survivor takes none of its remaining data.
     pub(super) fn delivery_timeout(self, stall: Stall, timeouts: DeliveryTimeouts) -> Duration {
         // A silent peer is neither a slow reader nor a blocked writer.
@@ -229,6 +239,17 @@ mod tests {
     #[test]
     fn a_backend_keeps_the_upload_of_an_abandoned_client_until_idle_timeout() {
         assert_eq!(CUT_UPLOAD.delivery_timeout(PAUSE, TIMEOUTS), IDLE_TIMEOUT);
+    }
+
+    #[test]
+    fn a_finished_request_keeps_its_place_unless_its_client_refuses_the_answer() {
+        let unanswered = Breakage { survivor_sent_more: false, ..FINISHED_UPLOAD };
+        let abandoned = Breakage { is_abandoned: true, ..FINISHED_UPLOAD };
+        assert!(unanswered.keeps_place() && abandoned.keeps_place());
+
+        for breakage in [FINISHED_UPLOAD, GIVEN_UP_UPLOAD, CUT_UPLOAD, NORMAL_CLOSE] {
+            assert!(!breakage.keeps_place(), "{breakage:?}");
+        }
     }
 
     #[test]

@@ -92,6 +92,10 @@ impl ForwardedConnection {
 impl ForwardingEngine {
     /// Forwards data in both directions once. Returns the number of bytes read.
     pub(super) fn run_open(&mut self, key: SlabKey) -> usize {
+        if self.hold_back_request(key) {
+            return 0;
+        }
+
         let Some(conn) = self.connections.get_mut(key) else { return 0 };
         debug_assert!(conn.is_open(), "data flows only after a backend has accepted");
 

@@ -38,6 +38,8 @@ impl ConnectionSide {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConnectionStage {
+    /// In the listener's queue, until a backend has a place.
+    AwaitingPlace,
     /// Waiting for a backend to accept the connection.
     Connecting,
     /// No backend has accepted the connection in time. All are tried again at the next sweep.
@@ -48,6 +50,9 @@ pub(crate) enum ConnectionStage {
     ///
     /// Nothing is read any more: the broken socket would now return 0, as after a FIN.
     Resetting,
+    /// The client is gone, and the backend has its whole request. The connection only remains to
+    /// [keep its place](ending_rules::Breakage::keeps_place).
+    AwaitingClose,
 }
 
 /// The connection is in the queue for its next turn.
@@ -66,6 +71,8 @@ const CONN_MUST_TUNE: u8 = 1 << 3;
 /// Closing the client's socket would discard that data, so it stays open until it is empty. The
 /// keeper resets the client meanwhile, which keeps the data.
 pub(crate) const CONN_ABANDONED: u8 = 1 << 4;
+/// The connection has asked for a backend before.
+const CONN_HAS_TRIED: u8 = 1 << 5;
 
 /// How often backends that refuse or time out are tried again, as with HAProxy's `retries`. So
 /// clients wait through a restart.
@@ -108,16 +115,19 @@ impl ForwardedConnection {
 
     /// Returns true if a backend has accepted the connection.
     const fn is_open(&self) -> bool {
-        matches!(self.stage, ConnectionStage::Open | ConnectionStage::Resetting)
+        use ConnectionStage::{AwaitingClose, Open, Resetting};
+        matches!(self.stage, Open | Resetting | AwaitingClose)
     }
 
     /// Returns true if one side of an open connection is gone, so that the other side only gets
     /// the remaining data, and usually a reset.
     const fn is_broken(&self) -> bool {
         match self.stage {
-            ConnectionStage::Connecting | ConnectionStage::AwaitingRetry => false,
+            ConnectionStage::AwaitingPlace
+            | ConnectionStage::Connecting
+            | ConnectionStage::AwaitingRetry => false,
             ConnectionStage::Open => self.client.has_flag(DEAD) || self.backend.has_flag(DEAD),
-            ConnectionStage::Resetting => true,
+            ConnectionStage::Resetting | ConnectionStage::AwaitingClose => true,
         }
     }
 
@@ -157,21 +167,22 @@ impl ForwardingEngine {
             conn.tune(self.limits.user_timeout);
         }
 
+        if conn.is_open() && conn.has_flag(CONN_ABANDONED) {
+            self.discard_answer(key);
+        }
+
+        let Some(conn) = self.connections.get_mut(key) else { return 0 };
         match conn.stage {
             ConnectionStage::Connecting => return self.run_connecting(key),
             ConnectionStage::AwaitingRetry if conn.has_flag(CONN_EXPIRED) => {
-                conn.stage = ConnectionStage::Connecting;
-                conn.flags &= !CONN_EXPIRED;
-                self.connect_next_backend(key)
+                self.begin_round_of_backends(key)
             }
-            ConnectionStage::AwaitingRetry => {}
+            ConnectionStage::AwaitingPlace | ConnectionStage::AwaitingRetry => {}
             _ if conn.has_flag(CONN_EXPIRED) => self.reset_connection(key),
             ConnectionStage::Open => return self.run_open(key),
-            ConnectionStage::Resetting if conn.has_abandoned_socket() => {
-                self.end_after_delivery(key)
-            }
+            _ if conn.has_abandoned_socket() => self.end_after_delivery(key),
             ConnectionStage::Resetting if conn.count_unacknowledged() > 0 => {}
-            ConnectionStage::Resetting => self.end_broken_connection(key),
+            ConnectionStage::Resetting | ConnectionStage::AwaitingClose => self.on_delivered(key),
         }
         0
     }

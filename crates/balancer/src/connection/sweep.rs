@@ -3,7 +3,7 @@
 use super::ending_rules::DeliveryTimeouts;
 use super::{CONN_ABANDONED, CONN_EXPIRED, CONN_MUST_TUNE, ConnectionStage, ForwardedConnection};
 use crate::engine::{ForwardingEngine, SWEEP_INTERVAL};
-use crate::transfer::FIN_SENT;
+use crate::transfer::{FIN_SENT, WRITABLE};
 use kube_vip_config::BalancerTimeouts;
 use kube_vip_sys::clock::Instant;
 use kube_vip_sys::tcp;
@@ -92,13 +92,18 @@ impl ForwardedConnection {
 
         let is_reset_held_back = self.is_broken() && self.unacknowledged != Some(0);
         let timeout = match self.stage {
+            ConnectionStage::AwaitingPlace => return false,
+            // The connect has succeeded, but the request is held back.
+            ConnectionStage::Connecting if self.backend.has_flag(WRITABLE) => timeouts.idle,
             ConnectionStage::Connecting => timeouts.connect,
             ConnectionStage::AwaitingRetry => Duration::ZERO,
             _ if is_reset_held_back => {
                 let limits = DeliveryTimeouts { usual: user_timeout, idle: timeouts.idle };
                 self.breakage().delivery_timeout(self.stall(), limits)
             }
-            ConnectionStage::Open | ConnectionStage::Resetting => timeouts.idle,
+            ConnectionStage::Open | ConnectionStage::Resetting | ConnectionStage::AwaitingClose => {
+                timeouts.idle
+            }
         };
         if now >= self.last_active + timeout {
             self.flags |= CONN_EXPIRED;

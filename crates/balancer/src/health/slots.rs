@@ -12,9 +12,6 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// A server seems to hang if it passes no check for a check's timeout divided by this.
-const SILENCE_DIVISOR: u32 = 8;
-
 /// Returns how many checks of one checker run at once, besides programs, in a process with `max_fds`
 /// file descriptors.
 ///
@@ -35,8 +32,10 @@ pub(super) struct CheckSlots {
 /// What a check knows of its server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Urgency {
-    /// A failure would be news.
-    InUse,
+    /// A failure would be news. The check has asked in vain since this time, or begins to ask then.
+    InUse {
+        asking_since: Instant,
+    },
     KnownDown,
 }
 
@@ -98,8 +97,9 @@ impl Default for ServerQueue {
 }
 
 impl ServerQueue {
-    /// Returns `None` if the check goes without a turn, because the server seems to hang. Once a check
-    /// has found that out, it takes turns again, so that the server can recover.
+    /// Returns `None` if the check goes without a turn, because the server has passed no check for a
+    /// whole `timeout`. A slow server would have. Once the check has taken its server out, it takes
+    /// turns again, so that the server can recover.
     async fn wait_for_turn(
         &self,
         timeout: Duration,
@@ -107,7 +107,9 @@ impl ServerQueue {
     ) -> Option<SemaphoreGuard<'_>> {
         let give_up = async {
             match urgency {
-                Urgency::InUse => self.wait_for_silence(timeout / SILENCE_DIVISOR).await,
+                Urgency::InUse { asking_since } => {
+                    self.wait_for_silence(asking_since, timeout).await
+                }
                 Urgency::KnownDown => pending().await,
             }
             None
@@ -115,8 +117,7 @@ impl ServerQueue {
         or(async { Some(self.turns.acquire().await) }, give_up).await
     }
 
-    async fn wait_for_silence(&self, length: Duration) {
-        let mut since = now();
+    async fn wait_for_silence(&self, mut since: Instant, length: Duration) {
         loop {
             sleep_until(since + length).await;
             if self.passed_at.get() <= since {
@@ -137,6 +138,10 @@ mod tests {
     const SHORT: Duration = Duration::from_millis(40);
     const LONG: Duration = Duration::from_hours(1);
 
+    fn in_use() -> Urgency {
+        Urgency::InUse { asking_since: now() }
+    }
+
     fn vip_probe(number: usize, port: u16, timeout: Duration) -> HealthProbe {
         HealthProbe {
             check: HealthCheck { timeout, ..HealthCheck::default() },
@@ -150,7 +155,7 @@ mod tests {
     fn with_full_server(test: impl AsyncFnOnce(&CheckSlots)) {
         let slots = CheckSlots::new(4 * MAX_PARALLEL_CHECKS);
         let probes: Vec<_> = (0..MAX_PARALLEL_CHECKS).map(|n| vip_probe(n, 80, LONG)).collect();
-        let hang = |probe| Box::pin(slots.run_in_slot(probe, Urgency::InUse, pending()));
+        let hang = |probe| Box::pin(slots.run_in_slot(probe, in_use(), pending()));
         let mut hanging: Vec<_> = probes.iter().map(hang).collect();
 
         let run = async {
@@ -180,16 +185,35 @@ mod tests {
     #[test]
     fn the_vips_take_turns_at_one_server() {
         with_full_server(async |slots| {
-            assert!(!runs(slots, vip_probe(200, 80, LONG), Urgency::InUse, SHORT).await);
-            assert!(runs(slots, vip_probe(200, 81, LONG), Urgency::InUse, SHORT).await);
+            assert!(!runs(slots, vip_probe(200, 80, LONG), in_use(), SHORT).await);
+            assert!(runs(slots, vip_probe(200, 81, LONG), in_use(), SHORT).await);
         });
     }
 
     #[test]
     fn only_a_check_that_may_find_a_failure_skips_the_queue_of_a_silent_server() {
         with_full_server(async |slots| {
-            assert!(runs(slots, vip_probe(200, 80, SHORT), Urgency::InUse, 100 * SHORT).await);
+            assert!(runs(slots, vip_probe(200, 80, SHORT), in_use(), 100 * SHORT).await);
             assert!(!runs(slots, vip_probe(200, 80, SHORT), Urgency::KnownDown, SHORT).await);
+        });
+    }
+
+    #[test]
+    fn a_server_is_only_silent_after_a_whole_timeout() {
+        with_full_server(async |slots| {
+            let timeout = 10 * SHORT;
+            let began = now();
+            assert!(runs(slots, vip_probe(200, 80, timeout), in_use(), LONG).await);
+            assert!(now() - began >= timeout, "{:?}", now() - began);
+        });
+    }
+
+    #[test]
+    fn a_check_that_has_timed_out_does_not_wait_for_the_silence_again() {
+        with_full_server(async |slots| {
+            let timeout = Duration::from_secs(1);
+            let urgency = Urgency::InUse { asking_since: now() - timeout };
+            assert!(runs(slots, vip_probe(200, 80, timeout), urgency, timeout / 2).await);
         });
     }
 
@@ -198,7 +222,7 @@ mod tests {
         with_full_server(async |slots| {
             let probe = vip_probe(200, 80, SHORT);
             slots.servers.borrow()[&server_of(&probe)].passed_at.set(now() + LONG);
-            assert!(!runs(slots, probe, Urgency::InUse, SHORT).await);
+            assert!(!runs(slots, probe, in_use(), SHORT).await);
         });
     }
 }

@@ -59,7 +59,16 @@ fn http(text: Option<&str>) -> HealthCheck {
 fn backend(balancer: &str, address: SocketAddr, check: &HealthCheck) -> CheckedBackend {
     let (balancer, target) = (balancer.into(), BackendTarget::Address(address));
     let checks = vec![check.clone()];
-    CheckedBackend { balancer, address, target, checks, send_proxy: None, is_in_use: false }
+    let machine = address.ip();
+    CheckedBackend {
+        balancer,
+        address,
+        machine,
+        target,
+        checks,
+        send_proxy: None,
+        is_in_use: false,
+    }
 }
 
 /// Runs `test` with a checker and those of its reports that differ from the previous one.
@@ -400,6 +409,36 @@ fn all_checks_of_a_backend_must_succeed() {
         checker.check_backends(vec![CheckedBackend { checks, ..backend("web", address, &tcp()) }]);
         expect(&reports, false, "connection refused").await;
         socket.listen(16).expect("listen");
+        expect(&reports, true, "").await;
+    });
+}
+
+#[test]
+fn a_check_sends_the_proxy_header_to_each_port_whose_clients_get_it() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
+    let web = listener.local_addr().expect("address");
+    thread::spawn(move || {
+        for mut stream in listener.incoming().map_while(Result::ok) {
+            let mut request = [0; 1024];
+            let has_header = stream.read(&mut request).is_ok() && request.starts_with(b"PROXY ");
+            let _ = write!(stream, "HTTP/1.1 {} x\r\n\r\n", if has_header { 200 } else { 400 });
+            wait_for_close(stream);
+        }
+    });
+
+    let check = HealthCheck { port: Some(web.port()), ..http(None) };
+    let tls = backend("tls", SocketAddr::new(web.ip(), 443), &check);
+    let proxied = |address| CheckedBackend {
+        checks: Vec::new(),
+        send_proxy: Some(ProxyVersion::V1),
+        ..backend("web", address, &check)
+    };
+    with_checker(async |checker, reports| {
+        let other_machine = SocketAddr::from(([127, 0, 0, 2], web.port()));
+        checker.check_backends(vec![tls.clone(), proxied(other_machine)]);
+        expect(&reports, false, "status 400").await;
+
+        checker.check_backends(vec![tls, proxied(web)]);
         expect(&reports, true, "").await;
     });
 }

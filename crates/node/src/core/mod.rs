@@ -110,6 +110,8 @@ pub(crate) enum Input {
 pub(crate) enum Output {
     Send(NodeId, PeerMessage, Route),
     Deadline(HoldSource, Deadline),
+    /// The deadline for the load balancers. It overtakes no [`Action::PauseServing`].
+    ServeUntil(HoldSource, Instant),
     /// Write the voter's longest lease to disk. Report [`Input::LeaseSaved`] or [`Input::LeaseNotSaved`].
     SaveLease(Duration),
     ToRouter(Router, RouterFrame),
@@ -924,6 +926,7 @@ impl Core {
             HoldEvent::Deadline(deadline) => {
                 self.deadlines.insert(source, deadline.until);
                 self.urgent_outputs.push_back(Output::Deadline(source, deadline));
+                self.outputs.push_back(Output::ServeUntil(source, deadline.until));
             }
             HoldEvent::Acquire(ip, departure) => self.on_acquired(source, ip, departure, now),
             HoldEvent::Release(ip, release) => self.tell_vip(ip, VipInput::Release(release), now),

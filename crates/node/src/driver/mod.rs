@@ -117,6 +117,7 @@ impl Node {
             hook_files: HookFiles::default(),
             spread: Rc::default(),
             health: RefCell::default(),
+            hold_deadlines: Default::default(),
             outages: RefCell::default(),
             published: RefCell::default(),
             keeper_reloaded: Cell::new(None),
@@ -340,6 +341,9 @@ impl Node {
                     keeper.set_deadline(source, deadline);
                 }
             }
+            Output::ServeUntil(source, until) => {
+                self.parts.balancer.set_deadline(&self.hold_deadlines[source as usize], until)
+            }
             Output::ToRouter(router, frame) => self.pair.send_to_router(self, &router, frame),
             Output::Announce => self.send_to_keeper(ToKeeper::Announce),
             Output::SaveLease(lease) => {
@@ -353,7 +357,11 @@ impl Node {
     fn carry_out_for_vip(self: &Rc<Self>, vip: IpAddr, action: Action, log: &mut VipLog) {
         match action {
             Action::Keeper(order) => self.send_to_keeper(ToKeeper::Vip(vip, order)),
-            Action::StartServing => self.parts.balancer.start_serving(vip),
+            Action::StartServing(source) => {
+                let deadline = self.hold_deadlines[source as usize].clone();
+                self.parts.balancer.start_serving(vip, deadline)
+            }
+            Action::PauseServing => self.parts.balancer.pause_serving(vip),
             Action::ResetClients => {
                 let resets = self.parts.balancer.stop_serving(vip);
                 let node = self.clone();

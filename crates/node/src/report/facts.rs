@@ -6,7 +6,7 @@ use crate::context::loop_delay::LoopDelay;
 use crate::core::silences::Steadiness;
 use crate::core::vip::LocalVip;
 use crate::core::{FenceState, Scope};
-use crate::health::Failure;
+use crate::health::{Failure, Standing};
 use crate::inventory::{Origin, Vip, Voters};
 use crate::{Node, settings};
 use kube_vip_common::secret;
@@ -194,7 +194,11 @@ fn list_failures(node: &Node, vip: &Vip, local: &LocalVip) -> Vec<Failure> {
             balancer: None,
         }];
     }
-    node.health.borrow().list_failures(&node.config(), vip, local.is_held())
+
+    let has_better_peer =
+        core.obstacles(local, Scope::Always).any(|obstacle| obstacle == Obstacle::NoBackend);
+    let standing = Standing { is_holder: local.is_held(), has_better_peer };
+    node.health.borrow().list_failures(&node.config(), vip, standing)
 }
 
 /// Returns the current failures of a VIP, counting only the time since this node last added the VIP

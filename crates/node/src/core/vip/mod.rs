@@ -160,8 +160,10 @@ pub(crate) enum VipInput {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Action {
     Keeper(KeeperOrder),
-    /// Let the load balancer serve clients of the VIP.
-    StartServing,
+    /// Let the load balancer serve clients of the VIP, until the deadline of this source.
+    StartServing(HoldSource),
+    /// Let the load balancer hold back the clients' requests, because another node may take the VIP.
+    PauseServing,
     /// Let the load balancer stop serving and reset its clients. Then report [`VipInput::ClientsReset`].
     ResetClients,
     /// Run the program. For `gaining` and `losing`, report [`VipInput::HookEnded`].
@@ -485,9 +487,7 @@ impl LocalVip {
 
         // Start the load balancer before the VIP is added, because clients arrive as soon as the
         // keeper announces the VIP.
-        if self.clients == Clients::None {
-            self.actions.push(Action::StartServing);
-        }
+        self.actions.push(Action::StartServing(self.settings.source));
         self.clients = Clients::Served;
 
         let order = KeeperOrder::Hold { hold: self.hold.id, source: self.settings.source };
@@ -553,6 +553,7 @@ impl LocalVip {
         // Without a quorum, another node may soon take the VIP. Remove the VIP at once, even if a
         // regular release is already under way.
         if self.hold.has_lost_quorum() {
+            self.pause_serving();
             self.remove();
             return;
         }
@@ -578,6 +579,15 @@ impl LocalVip {
             self.enter(Stage::Resetting, Some(now + CLIENT_RESET_TIMEOUT));
         } else {
             self.remove();
+        }
+    }
+
+    /// Keeps the clients' connections in case the VIP returns. Must happen before the source renews
+    /// its deadline, which then only applies to other VIPs.
+    fn pause_serving(&mut self) {
+        if self.clients == Clients::Served {
+            self.clients = Clients::Waiting;
+            self.actions.push(Action::PauseServing);
         }
     }
 
@@ -658,12 +668,12 @@ impl LocalVip {
     /// removed. They stay open if the VIP was lost by accident and no other node has it, because
     /// they can continue if the VIP returns.
     fn keep_or_close_connections(&mut self, why: RemovalReason) {
-        let had_clients = self.hold.added_at.is_some() && self.clients == Clients::Served;
+        let was_added = self.hold.added_at.is_some();
         // `ends_connections` is true if this node has given the VIP up. But if the link is down,
         // the node had no choice, and the VIP may return together with the link.
         let is_deliberate = why.ends_connections() && self.has_link();
-        if had_clients && !is_deliberate {
-            self.clients = Clients::Waiting;
+        if was_added && !is_deliberate {
+            self.pause_serving();
         } else {
             self.stop_serving();
         }

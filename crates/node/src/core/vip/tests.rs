@@ -65,7 +65,8 @@ fn describe(action: Action) -> Option<String> {
         Action::Keeper(KeeperOrder::Expire { hold }) => format!("expire {}", hold.0),
         Action::Keeper(KeeperOrder::Probe) => "probe".into(),
         Action::Keeper(KeeperOrder::CloseConnections) => "close".into(),
-        Action::StartServing => "serve".into(),
+        Action::StartServing(_) => "serve".into(),
+        Action::PauseServing => "pause".into(),
         Action::ResetClients => "reset".into(),
         Action::RunHook(hook, hold) => format!("{hook:?} {}", hold.id.0),
         Action::Source(_, HoldInput::Added(_)) => "is here".into(),
@@ -141,13 +142,13 @@ fn a_slow_balancer_does_not_delay_the_release_for_long() {
 fn connections_continue_after_a_loss_until_another_node_has_the_address() {
     let other = || VipInput::Holder(Some(2.into()));
     LocalVip::holding(PLAIN).expect([
-        (200, release(Reason::NoQuorum), "expire 1"),
+        (200, release(Reason::NoQuorum), "pause, expire 1"),
         (201, removed(1, RemovalReason::Deadline), "is gone"),
-        (300, take_over(2, 100), "add 2"),
+        (300, take_over(2, 100), "serve, add 2"),
         (301, held(2), "is here"),
         (302, other(), ""), // outdated
         (303, VipInput::Holder(None), ""),
-        (499, removed(2, RemovalReason::Deadline), "is gone"),
+        (499, removed(2, RemovalReason::Deadline), "pause, is gone"),
         (499, release(Reason::NoQuorum), ""), // the keeper was first
         (600, other(), "reset, close"),
         (601, other(), ""),
@@ -232,7 +233,7 @@ fn hooks_end_before_the_address_is_added_and_before_it_is_removed() {
         // Without a quorum, nothing waits for `losing`.
         (305, release(Reason::Handover), "Losing 3"),
         (306, ended(Hook::Losing, 1), ""),
-        (307, release(Reason::NoQuorum), "expire 3"),
+        (307, release(Reason::NoQuorum), "pause, expire 3"),
         (308, ended(Hook::Losing, 3), ""),
     ]);
 }
@@ -244,7 +245,7 @@ fn without_a_link_nothing_waits_and_connections_stay_open() {
     vip.expect([
         (3, link(false), ""),
         (4, release(Reason::Unable), "remove 1"),
-        (5, removed(1, RemovalReason::Released), "Lost 1, is gone"),
+        (5, removed(1, RemovalReason::Released), "pause, Lost 1, is gone"),
     ]);
 
     // The next holder can only ask for the start of the outage when the link is back.
@@ -257,7 +258,7 @@ fn without_a_link_nothing_waits_and_connections_stay_open() {
 fn only_a_true_hook_is_repeated() {
     LocalVip::holding(PLAIN).expect([
         (3, VipInput::RepeatHook, "Gained 1"),
-        (4, release(Reason::NoQuorum), "expire 1"),
+        (4, release(Reason::NoQuorum), "pause, expire 1"),
         (5, VipInput::RepeatHook, ""),
         (6, removed(1, RemovalReason::Deadline), "is gone"),
         (7, VipInput::RepeatHook, "Lost 0"),
