@@ -4,10 +4,11 @@ use super::limits::collect_log;
 use super::rig::*;
 use super::slow_transfer::*;
 use kube_vip_balancer::ForwarderOptions;
-use kube_vip_config::BalancerConfig;
+use kube_vip_config::{BackendTarget, BalancerConfig, BindAddress};
 use kube_vip_sys::reactor;
+use socket2::SockRef;
 use std::io::{ErrorKind, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::sync::mpsc::Receiver;
 use std::thread;
 use std::time::Duration;
@@ -40,7 +41,7 @@ impl Printer {
     }
 
     fn at_all_addresses(options: &mut ForwarderOptions) {
-        options.config.balancers[0].bind = kube_vip_config::BindAddress::All;
+        options.config.balancers[0].bind = BindAddress::All;
     }
 
     /// Reads the next job. The printer works on it until the result is dropped.
@@ -292,4 +293,34 @@ fn a_client_that_one_backend_refuses_waits_for_a_place_at_the_other() {
     assert_eq!(printer.rig.counters().no_backend, 0);
     drop(first);
     printer.take_job();
+}
+
+/// Like `while true; do nc -l 9100; done`, which refuses connections between two jobs.
+#[test]
+#[needs(Namespaces, NoEmulator)]
+fn a_backend_that_only_listens_between_its_jobs_gets_all_of_them() {
+    const JOBS: usize = 8;
+    let backend = SocketAddr::new(VIP, PORT + 1);
+    let printer = Printer::start(|options| {
+        options.config.balancers[0].backends[0].target = BackendTarget::Address(backend);
+    });
+    let take_job = || {
+        let listener = TcpListener::bind(backend).expect("the port is free");
+        SockRef::from(&listener).set_read_timeout(Some(LONG)).expect("option");
+        with_timeouts(listener.accept().expect("the forwarder connects").0)
+    };
+
+    let (_first_client, mut job) = (send_job(), take_job());
+    let _clients: Vec<_> = (1..JOBS).map(|_| send_job()).collect();
+    let stop = printer.begin_stop();
+    for _ in 1..JOBS {
+        assert_receives(&mut job, JOB_BYTES, Ok(()));
+        let refusals = printer.rig.counters().backends[0].failed;
+        drop(job);
+        printer.rig.until("a job is refused", |status| status.backends[0].failed > refusals);
+        wait_for_turn(&printer.rig);
+        job = take_job();
+    }
+    assert_receives(&mut job, JOB_BYTES, Ok(()));
+    lab::wait_until("the stop ends", LONG, || stop.is_finished());
 }

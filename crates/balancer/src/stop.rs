@@ -20,6 +20,7 @@ impl Forwarder {
         self.engine().abandon_all_clients();
 
         let mut deadline = now() + UNFINISHED_DELIVERY_TIME;
+        let mut known_connects = self.engine().count_connects();
         let mut is_wait_logged = false;
         loop {
             self.engine().give_up_unwanted_places();
@@ -27,7 +28,10 @@ impl Forwarder {
                 return;
             }
 
-            if self.engine().has_finished_upload() {
+            // A short upload can begin and end between two looks.
+            let connects = self.engine().count_connects();
+            if connects != known_connects || self.engine().has_finished_upload() {
+                known_connects = connects;
                 deadline = now() + UNFINISHED_DELIVERY_TIME;
                 if !is_wait_logged {
                     is_wait_logged = true;
@@ -74,6 +78,11 @@ impl ForwardingEngine {
     /// on one while another waits.
     fn has_finished_upload(&mut self) -> bool {
         self.connections.iter_mut().any(|(_, conn)| conn.has_finished_upload())
+    }
+
+    fn count_connects(&self) -> u64 {
+        let backends = self.listeners.iter().flat_map(|listener| listener.pool.backends());
+        backends.map(|backend| backend.connect_successes).sum()
     }
 
     /// Ends all connections but those that wait for a place, which are finished uploads.

@@ -1,6 +1,6 @@
 //! Connects a client to a backend: tries one after the other, and sends the PROXY header.
 
-use super::{CONN_EXPIRED, CONN_HAS_TRIED, ConnectionSide, ConnectionStage};
+use super::{CONN_EXPIRED, CONN_HAS_TRIED, CONNECT_RETRIES, ConnectionSide, ConnectionStage};
 use crate::engine::{ForwardingEngine, event_token};
 use crate::pool::{NO_BACKEND_SLOT, PickRequest, TriedBackends};
 use crate::proxy_protocol::{self, ProxiedAddresses};
@@ -68,6 +68,8 @@ impl ForwardingEngine {
         let listener = &mut self.listeners[conn.listener];
 
         if listener.pool.is_full(self.now) {
+            // A backend works, so the failures so far don't count.
+            conn.retries_left = CONNECT_RETRIES;
             self.wait_for_place(key);
         } else if conn.retries_left > 0 && listener.pool.has_usable_backend() {
             conn.stage = ConnectionStage::AwaitingRetry;
