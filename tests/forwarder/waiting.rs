@@ -248,6 +248,21 @@ fn jobs_beyond_the_limit_of_the_node_are_reset_and_counted() {
     printer.assert_prints_in_turn(first, 2);
 }
 
+#[test]
+#[needs(Namespaces, NoEmulator)]
+fn jobs_that_fill_the_limit_of_the_node_shut_no_other_load_balancer_out() {
+    let printer = Printer::start(|options| {
+        options.limits.max_connections = 4;
+        options.config.balancers.push(balancer(PORT + 1, false, &[backend(echo)]));
+    });
+    let (_first_client, first) = (send_job(), printer.take_job());
+    let _clients: Vec<_> = (0..6).map(|_| send_job()).collect();
+
+    printer.rig.hold(false);
+    check_echo(&pattern(), connect_to(NODE_ADDRESS, PORT + 1), 0, 100);
+    printer.assert_prints_in_turn(first, 3);
+}
+
 /// The connections that the move ends make room, however long that takes.
 #[test]
 #[needs(Namespaces, NoEmulator, Processor)]

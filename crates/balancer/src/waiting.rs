@@ -19,12 +19,15 @@ impl ForwardingEngine {
         let Some(conn) = self.connections.get_mut(key) else { return };
         conn.stage = ConnectionStage::AwaitingPlace;
         self.listeners[conn.listener].waiting.push_back(key);
+        self.waiting_count += 1;
     }
 
     /// Returns true if a connection waits in the listener's queue, and may go on.
     pub(super) fn can_place_client(&self, listener_index: usize) -> bool {
         let listener = &self.listeners[listener_index];
-        !listener.waiting.is_empty() && !listener.must_clients_wait(self.now)
+        !listener.waiting.is_empty()
+            && !listener.must_clients_wait(self.now)
+            && self.count_free_descriptors() > 0
     }
 
     /// Gives the free places to the connections that have waited longest, a few in each turn.
@@ -35,7 +38,10 @@ impl ForwardingEngine {
                     break;
                 }
                 let Some(key) = self.listeners[listener_index].waiting.pop_front() else { break };
-                self.begin_round_of_backends(key);
+                if self.connections.get_mut(key).is_some() {
+                    self.waiting_count -= 1;
+                    self.begin_round_of_backends(key);
+                }
             }
         }
     }
@@ -103,16 +109,10 @@ impl ForwardingEngine {
     /// Abandons the clients of `vip` in the accept queue of a socket for all addresses. The other
     /// clients go on waiting.
     ///
-    /// These may wait for long, so they get at most half of the node's connections. Whoever doesn't
-    /// fit stays in the kernel, where the keeper resets the VIP's clients.
+    /// Beyond the node's limit, the rest stay in the kernel, where the keeper resets those of the VIP.
     fn sort_accept_queue(&mut self, socket_index: usize, vip: IpAddr) {
-        let Some(socket) = &self.sockets[socket_index] else { return };
-        let listener_index = socket.listener;
-
         for _ in 0..self.accept_queue_capacity() {
-            let has_room = self.connections.len() < self.max_connections
-                && self.listeners[listener_index].waiting.len() < self.max_connections / 2;
-            if !has_room {
+            if self.connections.len() >= self.max_connections {
                 return;
             }
             let Some(client) = self.take_next_client(socket_index) else { return };
