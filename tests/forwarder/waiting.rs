@@ -128,6 +128,16 @@ fn an_endless_answer_is_no_activity() {
     assert_eq!(printer.rig.counters().open, 0);
 }
 
+#[test]
+#[needs(Namespaces, Processor)]
+fn a_fast_stream_is_not_discarded_for_ever() {
+    let printer = Printer::start(|_| {});
+    let (_client, mut job) = (send_job(), printer.take_job());
+
+    printer.rig.hold(false);
+    pattern().write(&mut job, 0, 400 << 20).expect_err("the backend is reset");
+}
+
 /// A minute after a normal close, a client's kernel answers our keepalive with a reset.
 #[test]
 #[needs(Namespaces, NoEmulator)]

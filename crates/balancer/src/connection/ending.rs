@@ -8,7 +8,7 @@ use super::{CONN_ABANDONED, ConnectionSide, ConnectionStage, ForwardedConnection
 use crate::engine::ForwardingEngine;
 use crate::pool::{BackendPool, PoolBackend};
 use crate::slab::SlabKey;
-use crate::transfer::{ConnectionHalf, DEAD, FIN_RECEIVED, FIN_SENT, READABLE, TransferStep};
+use crate::transfer::{ConnectionHalf, DEAD, FIN_RECEIVED, FIN_SENT, READABLE};
 use kube_vip_sys::tcp;
 use std::time::Duration;
 
@@ -17,6 +17,10 @@ use std::time::Duration;
 /// times, each sweep looks.
 const ACK_POLL_TIMES: [Duration; 3] =
     [Duration::from_millis(5), Duration::from_millis(50), Duration::from_millis(250)];
+
+/// A longer answer to an abandoned client is probably a stream, which would fill the network until
+/// `idleTimeout`.
+const MAX_DISCARDED_BYTES: u32 = 256 << 20;
 
 impl ForwardedConnection {
     /// Returns the side of a broken connection that still gets the other one's data.
@@ -172,7 +176,11 @@ impl ForwardingEngine {
             return;
         }
 
-        if conn.backend.discard_once(&mut self.scratch) == TransferStep::Again {
+        let len = conn.backend.discard_once(&mut self.scratch);
+        conn.discarded_bytes += len as u32;
+        if conn.discarded_bytes > MAX_DISCARDED_BYTES {
+            self.reset_connection(key);
+        } else if len > 0 {
             self.enqueue_connection(key);
         }
     }

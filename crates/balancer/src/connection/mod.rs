@@ -92,6 +92,8 @@ pub(crate) struct ForwardedConnection {
     /// The bytes that the peers hadn't acknowledged when a sweep last counted them. `None` if no
     /// sweep has counted since data was last forwarded.
     pub unacknowledged: Option<u32>,
+    /// How much of the backend's answer was dropped for an abandoned client.
+    pub discarded_bytes: u32,
     pub client_address: SocketAddr,
     /// The address that the client connected to. If that is a VIP, the client is abandoned when
     /// this node loses it.
