@@ -73,9 +73,23 @@ fn status_reports_no_outage_while_failing_dns_servers_answer_local_names() {
     holder.wait_status_says("on n1, n2 and n3, and get the clients anyway");
     wait_until("status is Degraded", secs(30), || holder.status_text().0 == 3);
     let (_, text) = holder.status_text();
-    assert!(!text.contains("get no answer"), "{text}");
+    assert!(!text.contains("get no answer") && !text.contains("all working backends"), "{text}");
 
     server.signal(Signal::SIGKILL);
+    holder.wait_status_says("has no working backend, so its clients get no answer");
+}
+
+#[test]
+#[needs(Namespaces)]
+fn status_reports_an_outage_when_a_failing_dns_server_leaves_its_clients_waiting() {
+    let lab = Lab::new();
+    let host = lab.host("dns");
+    let _hung = host.enter(|| UdpSocket::bind((host.ip4(), 53)).expect("a fresh host"));
+    let cluster = cluster(&lab, 53, &[host], "healthCheck: dns");
+    let holder = &cluster.nodes[cluster.wait_settled()];
+
+    holder.wait_status_says("get the clients anyway");
+    assert_eq!(answering_node(&cluster), None);
     holder.wait_status_says("has no working backend, so its clients get no answer");
 }
 

@@ -144,10 +144,7 @@ impl Health {
         for balancer in config.balancers.iter().filter(|balancer| vip.is_served_by(balancer)) {
             let is_closed = closed.iter().any(|socket| socket.name == balancer.name);
             let pool = self.summary.pools.get(&balancer.name);
-            let may_answer = |pool: &PoolState| {
-                pool.errors().is_none() || matches!(pool, PoolState::LastResort(_))
-            };
-            if !is_closed && pool.is_some_and(may_answer) {
+            if !is_closed && pool.is_some_and(|pool| pool.errors().is_none()) {
                 return true;
             }
             dead_ports.push(balancer.port);

@@ -200,7 +200,8 @@ impl MachineStatus {
         vip: &VipStatus,
     ) -> Option<&BalancerStatus> {
         for balancer in &self.balancers {
-            if !vip.balancers.contains(&balancer.name) {
+            // A last resort has no working backend to lose.
+            if !vip.balancers.contains(&balancer.name) || balancer.is_last_resort {
                 continue;
             }
 
