@@ -586,6 +586,13 @@ fn register_node(cluster: &Kubernetes, name: &str, address: &str) {
 /// The file from which the keeper of n2 reads the VIPs of Services.
 const SERVICE_LIST: &str = "/run/kube-vip/n2.services";
 
+/// Creates a Service that asks for [`LAST`], and waits until it has got that address.
+fn create_at_last(cluster: &Kubernetes, node: &Node, name: &str) {
+    let address = format!("loadBalancerIP: {LAST},");
+    cluster.create(&service(name, &address, &cluster.hosts[0], None));
+    node.wait_for_log(&format!("default/{name}: assigned {LAST}"), MOVE);
+}
+
 /// A frozen keeper makes changes wait, so that they meet.
 #[test]
 #[needs(Namespaces, Kubernetes)]
@@ -593,29 +600,34 @@ fn the_keeper_learns_every_service_and_node() {
     let (cluster, nodes, watch) = start_with_service(&Lab::new(), 1);
     let node = &nodes[0];
     watch.wait_answer(secs(60));
-    let create = |name: &str| {
-        let address = format!("loadBalancerIP: {LAST},");
-        cluster.create(&service(name, &address, &cluster.hosts[0], None));
-        node.wait_for_log(&format!("default/{name}: assigned {LAST}"), MOVE);
-    };
 
     // A Service arrives while one change waits for the keeper, and another one for its turn.
     node.signal(Signal::SIGSTOP);
     register_node(&cluster, "n3", "10.99.0.9");
     node.signal_daemon(Signal::SIGHUP);
-    create("b");
+    create_at_last(&cluster, node, "b");
     wait_until("the first address expires", MOVE, || !node.host.has(WEB));
     node.signal(Signal::SIGCONT);
     wait_until("it has the new address", MOVE, || node.host.has(LAST));
     node.wait_for_log("sending the Raft log to n3", MOVE);
+}
 
-    // The keeper reads of a deleted Service too late, when its address is in use again.
+/// No node joins here. That changes the Secret once more, and the deletion would wait behind it.
+#[test]
+#[needs(Namespaces, Kubernetes)]
+fn the_keeper_reads_of_a_deleted_service_when_its_address_is_in_use_again() {
+    let (cluster, nodes, watch) = start_with_service(&Lab::new(), 1);
+    let node = &nodes[0];
+    watch.wait_answer(secs(60));
+    create_at_last(&cluster, node, "b");
+    wait_until("it has the address", MOVE, || node.host.has(LAST));
+
     node.signal(Signal::SIGSTOP);
     cluster.kubectl_ok("delete service b --wait=false");
     wait_until("the keeper's list lacks the address", MOVE, || {
         !std::fs::read_to_string(SERVICE_LIST).expect("it has a list").contains(&LAST.to_string())
     });
-    create("c");
+    create_at_last(&cluster, node, "c");
     wait_until("the address expires", MOVE, || !node.host.has(LAST));
     node.signal(Signal::SIGCONT);
     wait_until("it has the VIP again", MOVE, || node.host.has(LAST));
