@@ -110,8 +110,6 @@ pub(crate) enum Input {
 pub(crate) enum Output {
     Send(NodeId, PeerMessage, Route),
     Deadline(HoldSource, Deadline),
-    /// The deadline for the load balancers. It overtakes no [`Action::PauseServing`].
-    ServeUntil(HoldSource, Instant),
     /// Write the voter's longest lease to disk. Report [`Input::LeaseSaved`] or [`Input::LeaseNotSaved`].
     SaveLease(Duration),
     ToRouter(Router, RouterFrame),
@@ -411,6 +409,11 @@ impl Core {
     /// deadline yet.
     pub(crate) fn deadline(&self, vip: &LocalVip) -> Instant {
         self.deadlines.get(&vip.settings.source).copied().unwrap_or_default()
+    }
+
+    /// Returns the deadline of each source that has set one.
+    pub(crate) fn deadlines(&self) -> &BTreeMap<HoldSource, Instant> {
+        &self.deadlines
     }
 
     pub(crate) fn voter(&self) -> Option<&Voter> {
@@ -926,7 +929,6 @@ impl Core {
             HoldEvent::Deadline(deadline) => {
                 self.deadlines.insert(source, deadline.until);
                 self.urgent_outputs.push_back(Output::Deadline(source, deadline));
-                self.outputs.push_back(Output::ServeUntil(source, deadline.until));
             }
             HoldEvent::Acquire(ip, departure) => self.on_acquired(source, ip, departure, now),
             HoldEvent::Release(ip, release) => self.tell_vip(ip, VipInput::Release(release), now),

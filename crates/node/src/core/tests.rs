@@ -158,7 +158,7 @@ impl Scene {
                 self.tell(node, Input::Vip(vip, VipInput::HookEnded(hook, hold.id)));
             }
             Output::Vip(_, Action::RunHook(hook, _)) => self.hooks.push(hook.key()),
-            Output::Vip(..) | Output::Deadline(..) | Output::ServeUntil(..) => {}
+            Output::Vip(..) | Output::Deadline(..) => {}
         }
     }
 

@@ -293,6 +293,9 @@ impl Node {
         let mut known_version = 0;
         loop {
             let may_have_more = self.carry_out_batch(&mut log);
+            if !may_have_more {
+                self.share_deadlines();
+            }
 
             // If the core's state has changed, wake the tasks that wait for a change.
             let version = self.core().version;
@@ -324,6 +327,14 @@ impl Node {
         }
     }
 
+    /// Passes the deadlines to the load balancers. All outputs must have been carried out, because a
+    /// renewal must not overtake an [`Action::PauseServing`].
+    fn share_deadlines(&self) {
+        for (&source, &until) in self.core().deadlines() {
+            self.parts.balancer.set_deadline(&self.hold_deadlines[source as usize], until);
+        }
+    }
+
     /// Carries out up to [`EFFECTS_PER_TURN`] outputs. Returns true if the core may have more.
     fn carry_out_batch(self: &Rc<Self>, log: &mut VipLog) -> bool {
         for _ in 0..EFFECTS_PER_TURN {
@@ -340,9 +351,6 @@ impl Node {
                 if let Some(keeper) = &self.parts.keeper {
                     keeper.set_deadline(source, deadline);
                 }
-            }
-            Output::ServeUntil(source, until) => {
-                self.parts.balancer.set_deadline(&self.hold_deadlines[source as usize], until)
             }
             Output::ToRouter(router, frame) => self.pair.send_to_router(self, &router, frame),
             Output::Announce => self.send_to_keeper(ToKeeper::Announce),
