@@ -959,11 +959,11 @@ impl LocalVip {
             return;
         }
 
-        // The link is back. If this node still holds the VIP, add the time without a link to the
-        // history as an outage. An outage that has moved the VIP is recorded with the move instead.
+        // The link is back. If the VIP is still here, even on its way out, add the time without a
+        // link to the history. Otherwise that time is recorded with the move.
         let lost_at = self.link_lost_at.take();
         if let Some(since) = lost_at
-            && self.stage == Stage::Held
+            && self.is_held()
         {
             self.actions.push(Action::RecordSilence(now - since, Silence::NoLink));
         }

@@ -364,3 +364,15 @@ fn a_repeated_hook_is_told_of_no_move() {
     let empty = Hold { id: vip.hold.id, ..Hold::default() };
     assert_eq!(vip.actions, [Action::RunHook(Hook::Gained, empty.into())]);
 }
+
+/// The keeper reports the link for each VIP in turn, and the first report can make all VIPs leave.
+#[test]
+fn a_link_that_returns_while_the_vip_leaves_is_still_an_outage() {
+    let mut vip = LocalVip::holding(PLAIN);
+    vip.handle(link(false), at(1000));
+    vip.handle(release(Reason::Fitter), at(2500));
+    vip.handle(link(true), at(2500));
+
+    let outage = Action::RecordSilence(Duration::from_millis(1500), Silence::NoLink);
+    assert!(vip.actions.contains(&outage), "{:?}", vip.actions);
+}
