@@ -349,3 +349,25 @@ fn a_backend_that_only_listens_between_its_jobs_gets_all_of_them() {
     assert_receives(&mut job, JOB_BYTES, Ok(()));
     lab::wait_until("the stop ends", LONG, || stop.is_finished());
 }
+
+/// As with HAProxy, a refusal only costs the retries of the client whose turn it is.
+#[test]
+#[needs(Namespaces)]
+fn a_backend_that_refuses_for_long_loses_one_job_at_a_time() {
+    const JOBS: usize = 6;
+    lab::sh("ip link set lo up");
+    let (address, socket) = reserved_address();
+    let printer = Printer::start(|options| {
+        options.config.balancers[0].backends[0].target = BackendTarget::Address(address);
+    });
+    let _clients: Vec<_> = (0..JOBS).map(|_| send_job()).collect();
+
+    printer.rig.until("a job has used up its retries", |status| status.no_backend > 0);
+    socket.listen(8).expect("listen");
+    socket.set_read_timeout(Some(LONG)).expect("option");
+    assert_eq!(printer.rig.counters().no_backend, 1);
+    for _ in 1..JOBS {
+        let job = socket.accept().expect("the forwarder connects").0;
+        assert_receives(&mut with_timeouts(job.into()), JOB_BYTES, Ok(()));
+    }
+}

@@ -74,6 +74,7 @@ impl ForwardingEngine {
         } else if conn.retries_left > 0 && listener.pool.has_usable_backend() {
             conn.stage = ConnectionStage::AwaitingRetry;
             conn.retries_left -= 1;
+            listener.retrying_count += 1;
         } else {
             listener.counters.no_backend += 1;
             self.reset_connection(key);

@@ -210,10 +210,12 @@ impl ForwardingEngine {
 
     pub(super) fn end_connection(&mut self, key: SlabKey, close_with: CloseWith) {
         let Some(mut conn) = self.connections.remove(key) else { return };
-        self.on_client_ended(conn.listener, conn.backend_slot);
-        if conn.stage == ConnectionStage::AwaitingPlace {
-            self.waiting_count -= 1;
+        match conn.stage {
+            ConnectionStage::AwaitingPlace => self.waiting_count -= 1,
+            ConnectionStage::AwaitingRetry => self.listeners[conn.listener].retrying_count -= 1,
+            _ => {}
         }
+        self.on_client_ended(conn.listener, conn.backend_slot);
 
         for half in [&mut conn.client, &mut conn.backend] {
             let Some(fd) = half.take_socket(&mut self.scratch.pipes) else { continue };

@@ -177,6 +177,7 @@ impl ForwardingEngine {
         match conn.stage {
             ConnectionStage::Connecting => return self.run_connecting(key),
             ConnectionStage::AwaitingRetry if conn.has_flag(CONN_EXPIRED) => {
+                self.listeners[conn.listener].retrying_count -= 1;
                 self.begin_round_of_backends(key)
             }
             ConnectionStage::AwaitingPlace | ConnectionStage::AwaitingRetry => {}
