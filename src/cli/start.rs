@@ -403,6 +403,7 @@ fn run_daemon(
         revision: revision(),
     };
     let has_succeeded = node::run_daemon(config, inventory, parts);
+    log::logger().flush();
     Ok(if has_succeeded { ProgramExit::Success } else { ProgramExit::Failed })
 }
 

@@ -5,6 +5,7 @@
 //! *in doubt*: nothing is forwarded that a move would drop, until the VIP is back or lost.
 
 use super::connection::CONN_ABANDONED;
+use super::connection_log::EndCause;
 use super::engine::ForwardingEngine;
 use kube_vip_sys::clock::{self, Instant};
 use std::collections::HashSet;
@@ -136,8 +137,10 @@ impl ForwardingEngine {
     /// [Abandons](CONN_ABANDONED) all clients of a lost VIP, which resets them in their turn. Gives
     /// them that turn at once, until [`MAX_RESET_TIME`] is over.
     fn abandon_vip_clients(&mut self, vip: IpAddr) {
-        self.end_sessions_where(|session| session.local_address == vip);
-        let lost = self.flag_connections(CONN_ABANDONED, &|conn| conn.local_address == Some(vip));
+        self.end_sessions_where(EndCause::Moved, |session| session.local_address == vip);
+        let lost = self.flag_connections(CONN_ABANDONED, EndCause::Moved, &|conn| {
+            conn.local_address == Some(vip)
+        });
 
         let deadline = clock::now() + MAX_RESET_TIME;
         let mut is_late = false;

@@ -53,6 +53,10 @@ impl<T> Slab<T> {
         SlabKey { index: index as u32, generation }
     }
 
+    pub(crate) fn contains(&self, key: SlabKey) -> bool {
+        self.entries.get(key.index as usize).is_some_and(|entry| entry.generation == key.generation)
+    }
+
     /// Returns the entry, or None if it was removed.
     pub(crate) fn get_mut(&mut self, key: SlabKey) -> Option<&mut T> {
         let Entry { generation, value } = self.entries.get_mut(key.index as usize)?;

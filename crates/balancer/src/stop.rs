@@ -2,8 +2,9 @@
 
 use super::Forwarder;
 use super::connection::{CONN_ABANDONED, CONN_MUST_RESET, ConnectionStage, ForwardedConnection};
+use super::connection_log::EndCause;
 use super::engine::ForwardingEngine;
-use kube_vip_sys::clock::now;
+use kube_vip_sys::clock::{Instant, now};
 use kube_vip_sys::reactor::sleep;
 use std::rc::Rc;
 use std::time::Duration;
@@ -55,7 +56,7 @@ impl ForwardingEngine {
         self.stopped = true;
 
         // The connections come first, because the waiting clients may need their descriptors.
-        for key in self.flag_connections(CONN_ABANDONED, &|_| true) {
+        for key in self.flag_connections(CONN_ABANDONED, EndCause::Stopped, &|_| true) {
             self.run_connection(key);
         }
         for socket_index in 0..self.sockets.len() {
@@ -87,7 +88,7 @@ impl ForwardingEngine {
 
     /// Ends all connections but those that wait for a place, which are finished uploads.
     fn end_stalled_deliveries(&mut self) {
-        let stalled = self.flag_connections(CONN_MUST_RESET, &|conn| {
+        let stalled = self.flag_connections(CONN_MUST_RESET, EndCause::Stopped, &|conn| {
             conn.stage != ConnectionStage::AwaitingPlace
         });
         if !stalled.is_empty() {
@@ -105,8 +106,9 @@ impl ForwardingEngine {
         for socket_index in 0..self.sockets.len() {
             self.close_socket(socket_index);
         }
-        for key in self.flag_connections(CONN_MUST_RESET, &|_| true) {
+        for key in self.flag_connections(CONN_MUST_RESET, EndCause::Stopped, &|_| true) {
             self.end_for_exit(key);
         }
+        self.recent_errors.log_due_lines(Instant::NEVER);
     }
 }

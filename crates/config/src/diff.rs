@@ -5,7 +5,7 @@ use super::schema::keys::NodeKeys;
 use super::types::{Config, VipConfig};
 use kube_vip_common::digest::SettingsDigest;
 use std::collections::BTreeSet;
-use std::fmt::Debug;
+use std::fmt::{self, Debug};
 
 /// A running node can't apply a change of these keys.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -20,7 +20,9 @@ pub(crate) fn make_digest(config: &Config, nodes: &[NodeKeys]) -> SettingsDigest
     let balancers = config.balancers.iter().cloned().map(|mut balancer| {
         // With `addPeersAsBackends`, the order of backends depends on `localPeer`.
         balancer.backends.sort_by(|left, right| left.target.cmp(&right.target));
-        balancer
+        // The default is left out, as for VIPs, so that a new key doesn't make equal files differ.
+        let text = format!("{balancer:?}").replace(", log: Errors }", " }");
+        fmt::from_fn(move |f| f.write_str(&text))
     });
 
     let mut keys = vec![

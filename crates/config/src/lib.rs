@@ -41,9 +41,9 @@ pub use schema::validators::BUILT_WITHOUT_KUBERNETES;
 pub use types::{
     BackendConfig, BackendTarget, BalancePolicy, BalancerConfig, BalancerTimeouts, BindAddress,
     ClusterNode, Config, ConfigOverrides, ConfiguredProgram, DEFAULT_NODE_PORT, HealthCheck,
-    HealthCheckKind, HolderChoice, KeyOverride, ListenKey, MAX_LEASE, PreferredNodes, ProxyVersion,
-    RUNTIME_DIR, SECRET_MARKER, STATE_FILES, STATE_ROOT, TiebreakerChoice, VipConfig,
-    VipHealthCheck,
+    HealthCheckKind, HolderChoice, KeyOverride, ListenKey, LoggedConnections, MAX_LEASE,
+    PreferredNodes, ProxyVersion, RUNTIME_DIR, SECRET_MARKER, STATE_FILES, STATE_ROOT,
+    TiebreakerChoice, VipConfig, VipHealthCheck,
 };
 
 use kube_vip_holds::NodeId;

@@ -1,7 +1,9 @@
 //! Renders the status as metrics for Prometheus: in its text format, with names that follow the
 //! conventions of OpenMetrics.
 
-use crate::{BackendState, BalancerStatus, Health, NodeStatus, Obstacle, VipState, VipStatus};
+use crate::{
+    BackendState, BalancerStatus, ConnectionEnds, Health, NodeStatus, Obstacle, VipState, VipStatus,
+};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 
@@ -173,10 +175,21 @@ impl Metrics {
             series.add("backend_connections", backend.open, "Open connections");
             series.add("backend_connected_total", backend.connected, "Successful connections");
             series.add("backend_failed_total", backend.failed, "Failed connections");
+
+            let ConnectionEnds { resets, timeouts, ended, duration_us } = backend.ends;
+            series.add("backend_resets_total", resets, "Connections that the backend has reset");
+            series.add("backend_timeouts_total", timeouts, "Connections that have timed out");
+            series.add("backend_ended_total", ended, "Connections that have ended");
+            series.add(
+                "backend_connection_seconds_total",
+                duration_us / 1000,
+                "How long the ended connections have lasted",
+            );
         }
 
         let mut series = self.labeled(&[label]);
         series.add("balancer_connections", balancer.open, "Open connections");
+        series.add("balancer_waiting_clients", balancer.waiting, "Clients that wait for a place");
         series.add("balancer_accepted_total", balancer.accepted, "Accepted connections");
         series.add("balancer_received_bytes_total", balancer.bytes_in, "From clients to backends");
         series.add("balancer_sent_bytes_total", balancer.bytes_out, "From backends to clients");
@@ -296,7 +309,7 @@ mod tests {
         }
         assert_eq!(
             (known.len(), seen.len()),
-            (8 + 1 + 9 + 5 + 5, 8 + 1 + 2 * 8 + 1 + 2 * 5 + 2 * 2 * 5),
+            (8 + 1 + 9 + 6 + 9, 8 + 1 + 2 * 8 + 1 + 2 * 6 + 2 * 2 * 9),
             "{text}"
         );
     }

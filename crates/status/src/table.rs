@@ -10,6 +10,7 @@ use crate::{
 };
 use kube_vip_common::text::{join_all, to_printable, wrap_line};
 use kube_vip_holds::NodeId;
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Width of the smallest common terminal.
@@ -240,6 +241,10 @@ impl Page {
             title += &format!(" at {}", shown.listen);
         }
         title += &format!(": {open} open, {accepted} accepted");
+        let waiting = add_up(all.clone().map(|balancer| balancer.waiting));
+        if waiting > 0 {
+            title += &format!(", {waiting} waiting");
+        }
         let lost = add_up(all.map(|balancer| balancer.no_backend));
         if lost > 0 {
             title += &format!(", {lost} without a backend");
@@ -249,15 +254,24 @@ impl Page {
         }
         self.add_line(Tone::Plain, &title);
 
+        let mut backends: Vec<&BackendStatus> = shown.backends.iter().collect();
+        if backends.len() > MAX_ROWS {
+            // The bad backends must not be cut off.
+            backends.sort_by_key(|backend| {
+                Reverse(backend.ends.resets.saturating_add(backend.ends.timeouts))
+            });
+        }
         let mut rows: Vec<Row> =
-            shown.backends.iter().map(|backend| backend_row(instances, backend)).collect();
+            backends.into_iter().map(|backend| backend_row(instances, backend)).collect();
         if rows.len() > MAX_ROWS {
-            // Move the backends that are down to the front, so that they aren't cut off. Only their
-            // rows have a tone other than `Plain`, and `false` sorts first.
+            // Those that are down come first. Only their rows have a tone other than `Plain`, and
+            // `false` sorts first.
             rows.sort_by_key(|row| row.tone == Tone::Plain);
             rows.truncate(MAX_ROWS);
         }
-        self.add_table(&["BACKEND", "STATE", "OPEN", "CONNECTED", "FAILED"], rows);
+        let headings =
+            ["BACKEND", "STATE", "OPEN", "CONNECTED", "FAILED", "RESETS", "TIMEOUTS", "AVERAGE"];
+        self.add_table(&headings, rows);
         self.add_rest(shown.backends.len());
         self.end_section();
     }
@@ -472,14 +486,28 @@ fn backend_row(instances: &[Instance], backend: &BackendStatus) -> Row {
         state += ", backup";
     }
 
+    let sum = |counter: fn(&BackendStatus) -> u64| add_up(views.iter().map(|view| counter(view)));
+    let average_us = sum(|view| view.ends.duration_us).checked_div(sum(|view| view.ends.ended));
     let cells = vec![
         backend.to_string(),
         state,
-        add_up(views.iter().map(|view| view.open)).to_string(),
-        add_up(views.iter().map(|view| view.connected)).to_string(),
-        add_up(views.iter().map(|view| view.failed)).to_string(),
+        sum(|view| view.open).to_string(),
+        sum(|view| view.connected).to_string(),
+        sum(|view| view.failed).to_string(),
+        sum(|view| view.ends.resets).to_string(),
+        sum(|view| view.ends.timeouts).to_string(),
+        average_us.map_or("-".to_owned(), format_average),
     ];
     Row { tone: if down_on.is_empty() { Tone::Plain } else { Tone::Bad }, cells }
+}
+
+/// Formats a time in microseconds, e.g. `0.4 ms`, `250 ms` or `12 s`.
+fn format_average(micros: u64) -> String {
+    match micros / 1000 {
+        millis @ ..10 => format!("{millis}.{} ms", micros % 1000 / 100),
+        millis @ ..10_000 => format!("{millis} ms"),
+        millis => format_age(millis / 1000),
+    }
 }
 
 /// Sums counters without an overflow, because peers may send any number.

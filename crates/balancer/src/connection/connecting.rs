@@ -1,6 +1,9 @@
 //! Connects a client to a backend: tries one after the other, and sends the PROXY header.
 
-use super::{CONN_EXPIRED, CONN_HAS_TRIED, CONNECT_RETRIES, ConnectionSide, ConnectionStage};
+use super::{
+    CONN_ABANDONED, CONN_EXPIRED, CONN_HAS_TRIED, CONNECT_RETRIES, ConnectionSide, ConnectionStage,
+};
+use crate::connection_log::EndCause;
 use crate::engine::{ForwardingEngine, event_token};
 use crate::pool::{NO_BACKEND_SLOT, PickRequest, TriedBackends};
 use crate::proxy_protocol::{self, ProxiedAddresses};
@@ -37,6 +40,7 @@ impl ForwardingEngine {
             // A client that has reset may have repeated its request, and sent newer ones since.
             let has_given_up = conn.client.has_flag(DEAD) && !conn.client.has_flag(FIN_RECEIVED);
             if has_given_up && conn.has_flag(CONN_HAS_TRIED) {
+                conn.note_end(EndCause::ClientReset);
                 self.reset_connection(key);
                 return;
             }
@@ -77,6 +81,8 @@ impl ForwardingEngine {
             listener.retrying_count += 1;
         } else {
             listener.counters.no_backend += 1;
+            // This says more than an earlier move, after which a backend should still get the request.
+            conn.end_cause = Some(EndCause::NoBackend);
             self.reset_connection(key);
         }
     }
@@ -145,6 +151,9 @@ impl ForwardingEngine {
 
     /// Gives up a client for which this machine lacks resources, and lets further clients wait.
     pub(crate) fn pause_and_reset(&mut self, key: SlabKey, reason: &str) {
+        if let Some(conn) = self.connections.get_mut(key) {
+            conn.note_end(EndCause::Overload);
+        }
         self.reset_connection(key);
         self.pause_accepting(reason);
     }
@@ -157,6 +166,7 @@ impl ForwardingEngine {
 
         // A client that has reset its connection still needs a backend if it has sent data first.
         if conn.client.has_flag(DEAD) && conn.client.count_unread() == 0 {
+            conn.note_end(EndCause::ClientReset);
             self.reset_connection(key);
             return 0;
         }
@@ -166,6 +176,10 @@ impl ForwardingEngine {
                 if is_expired { None } else { conn.backend.fd().and_then(tcp::take_error) };
             let error = socket_error.unwrap_or_else(|| io::ErrorKind::TimedOut.into());
             drop(conn.backend.take_socket(&mut self.scratch.pipes));
+            if !conn.has_flag(CONN_ABANDONED) {
+                // The client goes on with another backend, even if this one's clients are being cut.
+                conn.end_cause = None;
+            }
 
             self.on_connect_failed(key, &error);
             self.connect_next_backend(key);
@@ -187,6 +201,8 @@ impl ForwardingEngine {
     fn on_backend_connected(&mut self, key: SlabKey) -> usize {
         let Some(conn) = self.connections.get_mut(key) else { return 0 };
         conn.stage = ConnectionStage::Open;
+        conn.waited_ms =
+            (self.now - conn.traffic.started_at).as_millis().try_into().unwrap_or(u32::MAX);
         conn.last_active = self.now;
         self.listeners[conn.listener].on_backend_connected(conn.backend_slot);
 

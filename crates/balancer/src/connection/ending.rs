@@ -5,6 +5,7 @@ use super::ending_rules::{
     AbandonedDownload, AbandonedRequest, BackendRole, Breakage, CloseWith, Stall,
 };
 use super::{CONN_ABANDONED, ConnectionSide, ConnectionStage, ForwardedConnection};
+use crate::connection_log::{EndCause, EndedClient};
 use crate::engine::ForwardingEngine;
 use crate::pool::{BackendPool, PoolBackend};
 use crate::slab::SlabKey;
@@ -50,6 +51,36 @@ impl ForwardedConnection {
             survivor_sent_more: has_refused_data || survivor.has_flag(READABLE),
             is_fin_passed_on: survivor.has_flag(FIN_SENT),
         }
+    }
+
+    /// Notes why this side is `gone`, unless it had closed in the normal way.
+    pub(super) fn note_breakage(&mut self, gone: ConnectionSide) {
+        if self.end_cause.is_some() {
+            return;
+        }
+
+        // After a whole answer, a backend refuses what the client still sends, such as the end of TLS.
+        let has_answered = gone == ConnectionSide::Backend && self.traffic.bytes_to_client > 0;
+        let has_sent_fin = self.half(gone).has_flag(FIN_RECEIVED);
+        if has_sent_fin && (has_answered || !self.breakage().survivor_sent_more) {
+            return;
+        }
+
+        let is_silent = self.half(gone).is_silent();
+        self.note_end(match gone {
+            ConnectionSide::Client if is_silent => EndCause::ClientTimeout,
+            ConnectionSide::Client => EndCause::ClientReset,
+            ConnectionSide::Backend if is_silent => EndCause::Timeout,
+            ConnectionSide::Backend => EndCause::BackendReset,
+        });
+    }
+
+    /// Notes why an open connection has timed out. A reset may still wait behind data that nobody reads.
+    pub(super) fn note_expiry(&mut self) {
+        if self.is_broken() {
+            self.note_breakage(self.survivor().other());
+        }
+        self.note_end(EndCause::Idle);
     }
 
     /// Asks the kernel why the survivor of a broken connection may take no data.
@@ -215,7 +246,16 @@ impl ForwardingEngine {
             ConnectionStage::AwaitingRetry => self.listeners[conn.listener].retrying_count -= 1,
             _ => {}
         }
-        self.on_client_ended(conn.listener, conn.backend_slot);
+
+        let waited = conn.is_open().then_some(Duration::from_millis(conn.waited_ms.into()));
+        let client = EndedClient {
+            listener: conn.listener,
+            address: conn.client_address,
+            backend_slot: conn.backend_slot,
+            traffic: conn.traffic,
+            cause: conn.end_cause.unwrap_or(EndCause::Closed),
+        };
+        self.on_client_ended(client, waited.map(|waited| conn.traffic.started_at + waited));
 
         for half in [&mut conn.client, &mut conn.backend] {
             let Some(fd) = half.take_socket(&mut self.scratch.pipes) else { continue };

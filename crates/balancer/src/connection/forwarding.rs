@@ -1,7 +1,7 @@
 //! Forwards the data and the FINs of an open connection, in both directions.
 
-use super::ForwardedConnection;
 use super::ending_rules::CloseWith;
+use super::{ConnectionSide, ForwardedConnection};
 use crate::engine::ForwardingEngine;
 use crate::slab::SlabKey;
 use crate::transfer::{DEAD, FIN_SENT, ScratchBuffers, TransferStep};
@@ -15,8 +15,8 @@ enum TurnOutcome {
     Again,
     /// Both sides have sent everything, including their FIN: close the sockets.
     Complete,
-    /// One side is gone: end the connection after the data that is on its way.
-    Reset,
+    /// This side is gone: end the connection after the data that is on its way.
+    Gone(ConnectionSide),
 }
 
 /// What a turn of an open connection has done.
@@ -24,6 +24,7 @@ struct Transfer {
     outcome: TurnOutcome,
     bytes_from_client: usize,
     bytes_from_backend: usize,
+    bytes_to_client: usize,
 }
 
 impl ForwardedConnection {
@@ -34,22 +35,25 @@ impl ForwardedConnection {
 
     /// Reads once from each side and sends the data to the other.
     fn transfer_once(&mut self, buffers: &mut ScratchBuffers) -> Transfer {
-        buffers.bytes_flushed = 0;
+        buffers.bytes_sent = 0;
 
         buffers.bytes_read = 0;
         let client_step = self.client.transfer_to(&mut self.backend, buffers);
         let bytes_from_client = buffers.bytes_read;
+        let bytes_to_backend = buffers.bytes_sent;
 
         buffers.bytes_read = 0;
         let backend_step = self.backend.transfer_to(&mut self.client, buffers);
         let bytes_from_backend = buffers.bytes_read;
+        let bytes_to_client = buffers.bytes_sent - bytes_to_backend;
 
         let outcome = match (client_step, backend_step) {
-            (TransferStep::Broken, _) | (_, TransferStep::Broken) => TurnOutcome::Reset,
+            (TransferStep::Broken, _) => TurnOutcome::Gone(ConnectionSide::Client),
+            (_, TransferStep::Broken) => TurnOutcome::Gone(ConnectionSide::Backend),
             (TransferStep::Idle, TransferStep::Idle) => self.pass_fins(TurnOutcome::Idle),
             _ => self.pass_fins(TurnOutcome::Again),
         };
-        Transfer { outcome, bytes_from_client, bytes_from_backend }
+        Transfer { outcome, bytes_from_client, bytes_from_backend, bytes_to_client }
     }
 
     /// Sends a FIN to one side if the other side has finished sending. Returns the outcome of the
@@ -68,7 +72,9 @@ impl ForwardedConnection {
                 receiver.set_reset_on_close(false);
                 receiver.send_fin();
             }
-            return TurnOutcome::Reset;
+            let gone =
+                if is_client_gone { ConnectionSide::Client } else { ConnectionSide::Backend };
+            return TurnOutcome::Gone(gone);
         }
 
         let receiver = match (client.is_finished(), backend.is_finished()) {
@@ -104,11 +110,13 @@ impl ForwardingEngine {
         let bytes_read = transfer.bytes_from_client + transfer.bytes_from_backend;
 
         let has_passed_fin = conn.is_half_closed() != was_half_closed;
-        if bytes_read > 0 || self.scratch.bytes_flushed > 0 || has_passed_fin {
+        if bytes_read > 0 || self.scratch.bytes_sent > 0 || has_passed_fin {
             conn.last_active = self.now;
             conn.unacknowledged = None;
         }
 
+        conn.traffic.bytes_from_client += transfer.bytes_from_client as u64;
+        conn.traffic.bytes_to_client += transfer.bytes_to_client as u64;
         let counters = &mut self.listeners[conn.listener].counters;
         counters.bytes_in += transfer.bytes_from_client as u64;
         counters.bytes_out += transfer.bytes_from_backend as u64;
@@ -117,7 +125,10 @@ impl ForwardingEngine {
             TurnOutcome::Idle => {}
             TurnOutcome::Again => self.enqueue_connection(key),
             TurnOutcome::Complete => self.end_connection(key, CloseWith::Fin),
-            TurnOutcome::Reset => self.end_after_delivery(key),
+            TurnOutcome::Gone(side) => {
+                conn.note_breakage(side);
+                self.end_after_delivery(key);
+            }
         }
         bytes_read
     }

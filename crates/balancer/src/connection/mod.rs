@@ -13,6 +13,7 @@ mod sweep;
 
 pub(crate) use sweep::Tuning;
 
+use super::connection_log::{EndCause, Traffic};
 use super::engine::ForwardingEngine;
 use super::pool::TriedBackends;
 use super::slab::SlabKey;
@@ -94,6 +95,11 @@ pub(crate) struct ForwardedConnection {
     pub unacknowledged: Option<u32>,
     /// How much of the backend's answer was dropped for an abandoned client.
     pub discarded_bytes: u32,
+    pub traffic: Traffic,
+    /// How long the client has waited for its backend, which doesn't count as that backend's time.
+    pub waited_ms: u32,
+    /// Set once the connection is bound to end, unless both sides have closed it.
+    pub end_cause: Option<EndCause>,
     pub client_address: SocketAddr,
     /// The address that the client connected to. If that is a VIP, the client is abandoned when
     /// this node loses it.
@@ -113,6 +119,11 @@ impl ForwardedConnection {
     /// Returns true if any of `flags` is set.
     pub(crate) const fn has_flag(&self, flags: u8) -> bool {
         self.flags & flags != 0
+    }
+
+    /// Notes why the connection ends. The first cause counts.
+    pub(crate) fn note_end(&mut self, cause: EndCause) {
+        self.end_cause.get_or_insert(cause);
     }
 
     /// Returns true if a backend has accepted the connection.
@@ -181,7 +192,10 @@ impl ForwardingEngine {
                 self.begin_round_of_backends(key)
             }
             ConnectionStage::AwaitingPlace | ConnectionStage::AwaitingRetry => {}
-            _ if conn.has_flag(CONN_EXPIRED) => self.reset_connection(key),
+            _ if conn.has_flag(CONN_EXPIRED) => {
+                conn.note_expiry();
+                self.reset_connection(key)
+            }
             ConnectionStage::Open => return self.run_open(key),
             _ if conn.has_abandoned_socket() => self.end_after_delivery(key),
             ConnectionStage::Resetting if conn.count_unacknowledged() > 0 => {}
@@ -198,6 +212,6 @@ mod tests {
     #[test]
     fn an_idle_connection_is_small() {
         let size = size_of::<ForwardedConnection>();
-        assert!(size <= 160, "{size} bytes");
+        assert!(size <= 192, "{size} bytes");
     }
 }

@@ -121,6 +121,8 @@ impl ForwardingEngine {
         self.accept_paused = false;
         self.scratch.pipes.trim();
         self.sweep_sessions();
+        self.time_waiting_clients();
+        self.recent_errors.log_due_lines(self.now);
 
         let is_silence_check_due = self.now >= self.next_silence_check;
         if is_silence_check_due {

@@ -6,26 +6,40 @@
 //! the daemon must keep running, whereas `eprintln!` would panic. Lines that can't be written are
 //! counted, and the count is logged as soon as writing works again.
 
+mod flood; // the lines of `log: all`
+
+use flood::FloodWriter;
+use kube_vip_balancer::ALL_CONNECTIONS_TARGET;
 use kube_vip_sys::clock::{format_utc, wall_time};
 use kube_vip_sys::pod::adapt_advice;
 use log::{Level, LevelFilter, Log, Metadata, Record};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::os::fd::AsFd;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// A pipe accepts a write of up to PIPE_BUF bytes completely or not at all (pipe(7)).
 const MAX_LOG_RECORD_BYTES: usize = 4096;
 
 struct Logger {
-    /// True if journald reads the log. It adds the time itself, and reads the level from `<N>` at
-    /// the start of a line (sd-daemon(3)).
-    is_journal: bool,
+    reader: Reader,
     lost_lines: AtomicU32,
+    /// Started by its first line. `None` if its thread can't start.
+    flood: OnceLock<Option<FloodWriter>>,
+}
+
+/// Who reads the log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Reader {
+    /// It adds the time itself, and reads the level from `<N>` at the start of a line (sd-daemon(3)).
+    Journald,
+    Other,
 }
 
 /// Starts logging at this level. A second call has no effect.
 pub(crate) fn start(filter: LevelFilter) {
-    let logger = Logger { is_journal: is_journal(), lost_lines: AtomicU32::new(0) };
+    let reader = if is_journal() { Reader::Journald } else { Reader::Other };
+    let logger = Logger { reader, lost_lines: AtomicU32::new(0), flood: OnceLock::new() };
     if log::set_boxed_logger(Box::new(logger)).is_ok() {
         log::set_max_level(filter);
     }
@@ -54,16 +68,27 @@ impl Log for Logger {
             return;
         }
 
+        if record.target() == ALL_CONNECTIONS_TARGET
+            && let Some(flood) = self.flood.get_or_init(|| FloodWriter::start(self.reader).ok())
+        {
+            flood.add(record.args());
+            return;
+        }
+
         self.report_lost_lines();
 
         let text = adapt_advice(&record.args().to_string());
-        let line = self.format_record(record.level(), &text);
+        let line = self.reader.format_record(record.level(), &text);
         if !write_record(&line) {
             self.lost_lines.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    fn flush(&self) {}
+    fn flush(&self) {
+        if let Some(Some(flood)) = self.flood.get() {
+            flood.flush();
+        }
+    }
 }
 
 impl Logger {
@@ -74,18 +99,24 @@ impl Logger {
         }
 
         let text = format!("{lost} log lines were lost because nobody was reading the log");
-        if !write_record(&self.format_record(Level::Warn, &text)) {
+        if !write_record(&self.reader.format_record(Level::Warn, &text)) {
             self.lost_lines.fetch_add(lost, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Reader {
+    /// Returns what stands before the text of a line.
+    fn begin_line(self, level: Level) -> String {
+        match self {
+            Self::Journald => format!("<{}>", syslog_severity(level)),
+            Self::Other => format!("{} {level:<5} ", format_utc(wall_time())),
         }
     }
 
     /// Returns one line of at most [`MAX_LOG_RECORD_BYTES`].
-    fn format_record(&self, level: Level, text: &str) -> String {
-        let mut record = if self.is_journal {
-            format!("<{}>", syslog_severity(level))
-        } else {
-            format!("{} {level:<5} ", format_utc(wall_time()))
-        };
+    fn format_record(self, level: Level, text: &str) -> String {
+        let mut record = self.begin_line(level);
         record.push_str(&text.replace('\n', " "));
 
         if record.len() >= MAX_LOG_RECORD_BYTES {
@@ -137,19 +168,17 @@ mod tests {
 
     #[test]
     fn records_are_bounded_and_marked_for_the_journal() {
-        let logger = |journal| Logger { is_journal: journal, lost_lines: AtomicU32::new(0) };
-        assert_eq!(logger(true).format_record(Level::Warn, "careful"), "<4>careful\n");
-        assert!(logger(false).format_record(Level::Info, "x").ends_with("Z INFO  x\n"));
-        let long = logger(false).format_record(Level::Info, &"ä".repeat(5000));
+        assert_eq!(Reader::Journald.format_record(Level::Warn, "careful"), "<4>careful\n");
+        assert!(Reader::Other.format_record(Level::Info, "x").ends_with("Z INFO  x\n"));
+        let long = Reader::Other.format_record(Level::Info, &"ä".repeat(5000));
         assert!(long.len() <= MAX_LOG_RECORD_BYTES && long.ends_with("...\n"));
     }
 
     #[test]
     fn a_record_is_one_line() {
         let words = "a few words ".repeat(50);
-        for is_journal in [false, true] {
-            let logger = Logger { is_journal, lost_lines: AtomicU32::new(0) };
-            let record = logger.format_record(Level::Warn, &format!("{words}and\nmore"));
+        for reader in [Reader::Journald, Reader::Other] {
+            let record = reader.format_record(Level::Warn, &format!("{words}and\nmore"));
             assert!(record.ends_with(&format!("{words}and more\n")), "{record}");
         }
     }
