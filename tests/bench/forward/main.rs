@@ -18,7 +18,7 @@ mod work;
 use lab::{Users, secs, sh};
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::{Pid, getpid};
-use proxy::{Program, Proxy};
+use proxy::{Logging, Program, Proxy};
 use report::Samples;
 use speed::Chain;
 use work::{Load, Work};
@@ -51,13 +51,18 @@ fn run(rounds: usize) {
 
     let memory = measure_idle_memory();
 
-    let chains = Program::ALL.map(|program| Chain::start(program, proxy_core, client_core));
+    let start_chain = |program, logging| Chain::start(program, logging, proxy_core, client_core);
+    let chains = Program::ALL.map(|program| start_chain(program, Logging::Default));
+    let logging_chains = [Program::KubeVip, Program::HaProxy]
+        .map(|program| start_chain(program, Logging::EachConnection));
     stay_on_core(client_core);
-    report::print_speeds(&speed::measure(&chains));
-    drop(chains);
+    let mut rows = speed::measure(&chains);
+    rows.extend(speed::measure_logging(&logging_chains));
+    report::print_speeds(&rows);
+    drop((chains, logging_chains));
 
     stay_on_core(proxy_core);
-    let proxies = Program::ALL.map(|program| Proxy::start(program, None));
+    let proxies = Program::ALL.map(|program| Proxy::start(program, None, Logging::Default));
     for proxy in &proxies {
         for pid in proxy.pids() {
             disable_preemption(*pid);
@@ -94,7 +99,7 @@ fn measure_idle_memory() -> Samples {
     let mut samples = Samples::new();
     for _ in 0..MEMORY_TRIALS {
         for program in [Program::KubeVipAlone, Program::HaProxy, Program::Nginx] {
-            let proxy = Proxy::start(program, None);
+            let proxy = Proxy::start(program, None, Logging::Default);
             Load::new(Work::Connections { at_once: 1 }, &proxy).run(1);
             proxy.wait_idle();
             samples.entry(program).or_default().push(proxy.pss_mib());

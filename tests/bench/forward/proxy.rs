@@ -29,6 +29,13 @@ pub enum Program {
     Nginx,
 }
 
+/// Whether a proxy writes a line for each connection to a file. Only for kube-vip and HAProxy.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Logging {
+    Default,
+    EachConnection,
+}
+
 impl Program {
     pub const ALL: [Self; 6] = [
         Self::KubeVip,
@@ -54,9 +61,15 @@ impl Program {
         matches!(self, Self::KubeVip | Self::KubeVipAlone)
     }
 
-    /// Each program forwards with one thread, and logs no connections.
-    fn config(self, name: &str, addresses: Addresses) -> String {
+    /// Each program forwards with one thread.
+    fn config(self, name: &str, addresses: Addresses, logging: Logging) -> String {
         let Addresses { node, vip, witness, backend } = addresses;
+        let (haproxy_log, our_log) = match logging {
+            Logging::Default => ("", ""),
+            Logging::EachConnection => {
+                ("log stdout format raw daemon\noption tcplog", "log: all, ")
+            }
+        };
         let haproxy = format!(
             "global
                nbthread 1
@@ -64,6 +77,7 @@ impl Program {
                tune.pipesize 1048576
              listen bench
                mode tcp
+               {haproxy_log}
                timeout connect 2s
                timeout client 1h
                timeout server 1h
@@ -74,7 +88,7 @@ impl Program {
         let kube_vip = format!(
             "vip: {vip}\n\
              loadBalancers:\n\
-             - {{listen: 'vip:{TCP_PORT}', backends: [{backend}]}}\n\
+             - {{listen: 'vip:{TCP_PORT}', {our_log}backends: [{backend}]}}\n\
              - {{listen: 'vip:{DNS_PORT}/udp', backends: [{backend}]}}\n"
         );
 
@@ -135,7 +149,7 @@ pub struct Proxy {
 
 impl Proxy {
     /// Starts a proxy that forwards to this process, or to the `next` proxy.
-    pub fn start(program: Program, next: Option<&Proxy>) -> Self {
+    pub fn start(program: Program, next: Option<&Proxy>, logging: Logging) -> Self {
         static NEXT_NETWORK: AtomicU8 = AtomicU8::new(1);
         let network = NEXT_NETWORK.fetch_add(1, Ordering::Relaxed);
         let [node, own, vip] = [11, 70, 100].map(|last| Ipv4Addr::new(10, 98, network, last));
@@ -151,8 +165,11 @@ impl Proxy {
 
         let backend = next.map_or(own, |next| next.vip);
         let file = format!("{LAB_DIR}/{name}.conf");
-        fs::write(&file, program.config(&name, Addresses { node, vip, witness: own, backend }))
-            .expect("the directory is writable");
+        fs::write(
+            &file,
+            program.config(&name, Addresses { node, vip, witness: own, backend }, logging),
+        )
+        .expect("the directory is writable");
         let process = host.spawn(&name, &program.command(&file));
         let peer = (program == Program::KubeVip)
             .then(|| Process::start(program.command(&file), &format!("{name}-peer")));
@@ -179,6 +196,10 @@ impl Proxy {
         // /sys shows the interfaces of the namespace in which it was mounted.
         let for_client = steer(self.host.name(), client_core);
         sh(&format!("unshare --mount sh -ec 'mount -t sysfs sysfs /sys; {for_client}'"));
+    }
+
+    pub fn log(&self) -> String {
+        self.process.output()
     }
 
     /// All processes of the program count.

@@ -9,7 +9,7 @@
 //! two in a row, the proxy is the limit, as a small board is between faster machines. The programs
 //! take many short turns, because the speed of a machine changes from second to second.
 
-use crate::proxy::{Program, Proxy, TCP_PORT};
+use crate::proxy::{Logging, Program, Proxy, TCP_PORT};
 use crate::report::Samples;
 use lab::{LAB_DIR, Process, secs, sh, wait_until};
 use std::process::Command;
@@ -19,6 +19,7 @@ pub const ROUNDS: usize = 55;
 const INTERRUPT_WRK: &str = "timeout --foreground --preserve-status --signal INT 0.15";
 /// A fast proxy needs about 0.2 s for this.
 const DOWNLOAD_SIZE: &str = "240M";
+const NEW_CONNECTIONS: &str = "-c16 -H 'Connection: close'";
 
 /// Two proxies of one program in a row.
 pub struct Chain {
@@ -28,9 +29,14 @@ pub struct Chain {
 
 impl Chain {
     /// Starts the proxies on the core of this thread, which must be `proxy_core`.
-    pub fn start(program: Program, proxy_core: usize, client_core: usize) -> Self {
-        let second = Proxy::start(program, None);
-        let first = Proxy::start(program, Some(&second));
+    pub fn start(
+        program: Program,
+        logging: Logging,
+        proxy_core: usize,
+        client_core: usize,
+    ) -> Self {
+        let second = Proxy::start(program, None, logging);
+        let first = Proxy::start(program, Some(&second), logging);
 
         first.steer_packets(proxy_core, client_core);
         second.steer_packets(proxy_core, client_core);
@@ -58,9 +64,23 @@ pub fn measure(chains: &[Chain]) -> Vec<Row> {
     for (title, options) in [
         ("requests, 1 client", "-c1"),
         ("requests, 64 clients", "-c64"),
-        ("connections, 16 clients", "-c16 -H 'Connection: close'"),
+        ("connections, 16 clients", NEW_CONNECTIONS),
     ] {
         rows.extend(take_turns(title, chains, |proxy| run_wrk(proxy, options)));
+    }
+    rows
+}
+
+/// Like [`measure`], for proxies that log each connection.
+pub fn measure_logging(chains: &[Chain]) -> Vec<Row> {
+    let _backend = start_web_server();
+    let rows =
+        take_turns("connections, each logged", chains, |proxy| run_wrk(proxy, NEW_CONNECTIONS));
+
+    for Chain { first, .. } in chains {
+        let log = first.log();
+        let is_whole = log.lines().count() > ROUNDS && !log.contains("skipped");
+        assert!(is_whole, "{} hasn't logged each connection", first.program.title());
     }
     rows
 }
