@@ -2,6 +2,7 @@
 
 use super::compat::with_environment;
 use argh::{ArgsInfo, FromArgs};
+use kube_vip_common::backend_name::BackendName;
 use kube_vip_config::{ConfigOverrides, KeyOverride, parse_node_id};
 use kube_vip_holds::NodeId;
 use log::LevelFilter;
@@ -317,10 +318,16 @@ pub(crate) struct DrillArgs {
 }
 
 control_command! {
-    /// move all VIPs away from a node, e.g. for maintenance. It gets none until `uncordon`, even after a restart, but still votes
+    /// take a node or a backend out for maintenance, until `uncordon`, even after a restart. A node gives up its VIPs, but still votes. A backend gets no new clients on any node, and the command waits up to `drainTimeout` for its connections to end
     #[argh(subcommand, name = "cordon")]
     CordonArgs {
-        /// cordon the node even if no other node can take its VIPs. They stay until another node can
+        /// cordon this backend instead of a node: an IP address or a host name of `backends`, optionally with :PORT
+        #[argh(option, arg_name = "address", from_str_fn(parse_backend))]
+        pub backend: Option<BackendName>,
+        /// with --backend: after the wait, reset the remaining connections, and move the UDP sessions
+        #[argh(switch)]
+        pub close: bool,
+        /// cordon even the last working backend, or a node whose VIPs no other node can take. They stay until another node can
         #[argh(switch)]
         pub force: bool,
         /// id of the node. Default: this node
@@ -330,13 +337,20 @@ control_command! {
 }
 
 control_command! {
-    /// let a node have VIPs again, after `cordon`
+    /// let a node have VIPs again, or a backend clients, after `cordon`
     #[argh(subcommand, name = "uncordon")]
     UncordonArgs {
+        /// uncordon this backend instead of a node, and wait until all nodes see it up
+        #[argh(option, arg_name = "address", from_str_fn(parse_backend))]
+        pub backend: Option<BackendName>,
         /// id of the node. Default: this node
         #[argh(positional, from_str_fn(parse_node_id))]
         pub node: Option<NodeId>,
     }
+}
+
+fn parse_backend(text: &str) -> Result<BackendName, String> {
+    kube_vip_config::values::parse_backend_name(text).map_err(|why| format!("it {why}"))
 }
 
 /// repair, drain or clean up this node

@@ -1,5 +1,5 @@
 //! Commands that ask or change the running node over its control socket: `status`, `handover`,
-//! `cordon`, `uncordon`, `reload` and `node`.
+//! `reload` and `node`.
 
 use super::args::{DEFAULT_CONFIG_PATH, RecoverArgs, ReloadArgs, StatusArgs, default_config_path};
 use super::files::list_directory;
@@ -25,7 +25,7 @@ const LISTENING_FLAGS: &str = " 00010000 ";
 ///
 /// `file` is the node's configuration, or the socket itself. Without a valid `file`, only
 /// one node may run on this machine.
-fn find_socket(file: Option<&Path>) -> Result<PathBuf, Failure> {
+pub(super) fn find_socket(file: Option<&Path>) -> Result<PathBuf, Failure> {
     let Some(file) = file else { return choose_socket(&list_running_sockets()) };
     if is_socket(file) {
         return Ok(file.to_owned());

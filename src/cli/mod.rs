@@ -5,6 +5,7 @@ mod backoff; // spares the journal if the unit can't start
 mod check; // `check`
 mod compat; // translates all command lines that the help doesn't show
 mod control; // commands that ask or change the running node, such as `status` and `reload`
+mod cordon; // `cordon` and `uncordon`
 mod drill; // `drill`
 mod files; // `sample config`, `sample secret` and `import`
 mod flags; // translates between the documented flags and those that argh supports
@@ -55,8 +56,8 @@ Commands:
   reload     apply this machine's changed configuration
   handover   move a VIP to another node
   drill      test the setup: move each VIP through all nodes and back
-  cordon     move all VIPs away from a node, e.g. for maintenance
-  uncordon   let that node have VIPs again
+  cordon     take a node out for maintenance; with --backend, a backend
+  uncordon   bring that node or backend back
   node       recover, drain or clean up this node
   sample     print a config, a secret, or a manifest for Kubernetes
   import     convert a configuration of keepalived, HAProxy or nginx
@@ -115,12 +116,8 @@ fn run_command(command: CliCommand) -> Outcome {
             send_command(args.config, ControlCommand::Handover { vip: args.vip, to: args.to })
         }
         CliCommand::Drill(args) => drill::run(&args),
-        CliCommand::Cordon(args) => {
-            send_command(args.config, ControlCommand::Cordon { node: args.node, force: args.force })
-        }
-        CliCommand::Uncordon(args) => {
-            send_command(args.config, ControlCommand::Uncordon { node: args.node })
-        }
+        CliCommand::Cordon(args) => cordon::cordon(args),
+        CliCommand::Uncordon(args) => cordon::uncordon(args),
         CliCommand::Reload(args) => control::reload(&args),
         CliCommand::Node(node) => run_node_command(node.what),
         CliCommand::Check(args) => check::run(&args),

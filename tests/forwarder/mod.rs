@@ -3,6 +3,8 @@
 
 mod bytes;
 mod choice;
+mod connection_log;
+mod cordons;
 mod ends;
 mod freezes;
 mod limits;

@@ -108,6 +108,7 @@ pub fn spec(balancers: Vec<BalancerConfig>) -> ForwarderOptions {
         config: wanted(balancers),
         serve_vip_always: false,
         limits: ForwarderLimits::default(),
+        cordons: Vec::new(),
     }
 }
 

@@ -390,7 +390,7 @@ fn sample_configurations_start_as_printed() {
 /// Runs a command on a node. It must succeed. Returns its output.
 #[track_caller]
 fn run_ok(node: &Node, words: &[&str]) -> String {
-    let CommandOutput { success: ok, stdout: out, stderr: error } = node.run_command(words);
+    let CommandOutput { success: ok, stdout: out, stderr: error, .. } = node.run_command(words);
     assert!(ok && error.is_empty(), "{words:?} to {}: {out}{error}\n{}", node.id(), node.log());
     out
 }
@@ -398,7 +398,7 @@ fn run_ok(node: &Node, words: &[&str]) -> String {
 /// Runs a command on a node. It must fail. Returns the error.
 #[track_caller]
 fn run_err(node: &Node, words: &[&str]) -> String {
-    let CommandOutput { success: ok, stdout: out, stderr: error } = node.run_command(words);
+    let CommandOutput { success: ok, stdout: out, stderr: error, .. } = node.run_command(words);
     assert!(!ok && out.is_empty(), "{words:?} to {}: {out}{error}", node.id());
     error
 }
@@ -410,7 +410,7 @@ fn handover_moves_the_vip_to_the_given_or_the_best_node() {
     let watch = watch(&cluster);
     let old = cluster.wait_settled();
     let named = (old + 1) % 3;
-    let CommandOutput { success: is_moved, stdout: words, stderr: error } =
+    let CommandOutput { success: is_moved, stdout: words, stderr: error, .. } =
         cluster.nodes[old].hand_over(&["--to", cluster.nodes[named].id()]);
     assert!(is_moved, "{error}");
     assert!(words.starts_with(cluster.nodes[named].id()) && words.contains(" ms"), "{words}");

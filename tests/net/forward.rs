@@ -242,7 +242,7 @@ fn timed_a_cordon_resets_only_connections_that_need_the_vip() {
     let mut own = echoing(&cluster.client, cluster.nodes[old].host.ip4(), 80);
     let (on_vip, through_vip) =
         (echoing(&cluster.client, VIP4, 81), echoing(&cluster.client, VIP4, 80));
-    let CommandOutput { success: ok, stdout: out, stderr: error } =
+    let CommandOutput { success: ok, stdout: out, stderr: error, .. } =
         cluster.nodes[old].run_command(&["cordon"]);
     assert!(ok, "{out}{error}");
     is_reset(on_vip, "a connection to the VIP's own listener");

@@ -129,7 +129,7 @@ fn clients_are_served_until_the_address_goes_and_a_hand_over_is_over_when_it_has
     });
     let from = cluster.wait_settled();
     let to = (from + 1) % 3;
-    let CommandOutput { success: good, stdout: text, stderr: why } =
+    let CommandOutput { success: good, stdout: text, stderr: why, .. } =
         cluster.nodes[from].hand_over(&["--to", cluster.nodes[to].id()]);
     assert!(good && cluster.nodes[to].has_vip(), "{text}{why}");
 
@@ -428,7 +428,7 @@ fn a_hook_that_cannot_run_is_reported_until_it_can() {
     let mut config = node.config.clone();
     config.extra.push(format!("hooks: {{losing: {program}, unable: {program}}}"));
     std::fs::write(node.file(), config.yaml()).expect("the lab's directory is writable");
-    let CommandOutput { success, stdout, stderr } = node.run_command(&["reload"]);
+    let CommandOutput { success, stdout, stderr, .. } = node.run_command(&["reload"]);
     assert!(success && !stdout.contains(&program), "{stdout}{stderr}");
     assert_eq!(stderr.matches(&program).count(), 1, "{stderr}");
 

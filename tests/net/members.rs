@@ -22,7 +22,7 @@ fn reload(nodes: &[Node], members: &[Host], says: &str) {
             node.id(),
             &NodeConfig { own_file: true, ..NodeConfig::member(&node.host, members, false) }.yaml(),
         );
-        let CommandOutput { success: ok, stdout: out, stderr: error } =
+        let CommandOutput { success: ok, stdout: out, stderr: error, .. } =
             node.run_command(&["reload"]);
         assert!(ok && out.contains(says), "{}: {out}{error}", node.id());
     }
@@ -290,7 +290,7 @@ fn recover_helps_nodes_that_can_not_agree() {
     wait_until("nobody leads, or holds", secs(10), || {
         cluster.holders().is_empty() && cluster.nodes[0].wait_status().leader.is_none()
     });
-    let CommandOutput { success: done, stdout: out, stderr: why } = recover(&cluster.nodes[0]);
+    let CommandOutput { success: done, stdout: out, stderr: why, .. } = recover(&cluster.nodes[0]);
     assert!(done && out.contains("continuing this node's log"), "{out}{why}");
     cluster.wait_settled();
     wait_until("there is nothing to recover", secs(30), || {

@@ -6,6 +6,8 @@ mod address_conflicts; // other machines that use one of the addresses
 mod backend_health_checks; // health checks of backends
 mod closing; // connections to an address that has left
 mod commands; // commands that concern all nodes
+mod connection_log; // `log: all`, and the readers of the log
+mod cordons; // `cordon --backend`
 mod delivery; // uploads to a slow backend, when the VIP moves or the node stops
 mod election; // which node holds the VIP, and which takes over
 mod fence; // the kernel silences an address when its hold ends

@@ -141,7 +141,7 @@ fn the_addresses_of_a_router_move_together() {
 }
 
 fn run_ok(node: &Node, words: &[&str]) -> String {
-    let CommandOutput { success: ok, stdout: out, stderr: error } = node.run_command(words);
+    let CommandOutput { success: ok, stdout: out, stderr: error, .. } = node.run_command(words);
     assert!(ok, "{words:?} to {}: {out}{error}\n{}", node.id(), node.log());
     out
 }

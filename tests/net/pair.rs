@@ -176,7 +176,7 @@ const RECOVER: [&str; 3] = ["node", "recover", "--yes"];
 
 #[track_caller]
 fn run(node: &Node, words: &[&str]) -> String {
-    let CommandOutput { success: has_worked, stdout: output, stderr: error } =
+    let CommandOutput { success: has_worked, stdout: output, stderr: error, .. } =
         node.run_command(words);
     assert!(has_worked, "{words:?}: {error}");
     output

@@ -63,7 +63,7 @@ impl Rig {
 
     #[track_caller]
     fn run_ok(&self, words: &[&str]) -> String {
-        let CommandOutput { success: ok, stdout: out, stderr: error } =
+        let CommandOutput { success: ok, stdout: out, stderr: error, .. } =
             self.node.run_command(words);
         assert!(ok, "{words:?}: {out}{error}");
         out

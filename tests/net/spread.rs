@@ -108,7 +108,7 @@ fn assert_alive(sessions: &mut [Session], when: &str) {
 
 #[track_caller]
 fn run(node: &Node, words: &[&str]) -> String {
-    let CommandOutput { success: has_worked, stdout: output, stderr: error } =
+    let CommandOutput { success: has_worked, stdout: output, stderr: error, .. } =
         node.run_command(words);
     assert!(has_worked, "{words:?}: {error}");
     output

@@ -262,7 +262,7 @@ fn a_node_with_an_invalid_file_goes_on_but_does_not_start_again() {
     assert!(!is_cleaned && why.contains("still running") && node.has_vip(), "{why}");
 
     node.kill_both();
-    let CommandOutput { success: is_cleaned, stdout: said, stderr: why } =
+    let CommandOutput { success: is_cleaned, stdout: said, stderr: why, .. } =
         node.run_command(&["node", "cleanup"]);
     assert!(is_cleaned && !node.has_vip(), "{said}{why}");
     assert!(node.host.has(node.host.ip4()));

@@ -53,7 +53,7 @@ fn status_shows_leader_holder_and_traffic() {
         );
         assert!(json.peers.iter().all(|p| p.can_hold(vip.address)), "{json:?}");
         assert_eq!((json.cordoned, json.witness, vip.conflicts), (false, false, 0));
-        let CommandOutput { success: ok, stdout: table, stderr: error } =
+        let CommandOutput { success: ok, stdout: table, stderr: error, .. } =
             node.run_command(&["status"]);
         assert!(ok, "{error}");
         for word in [cluster.nodes[holder].id(), "10.99.0.100", "shop", "n1", "n2", "n3"] {
@@ -86,7 +86,8 @@ fn status_without_a_daemon_says_so() {
     let node = Node::start(&host, &NodeConfig::single(&host));
     node.wait_status();
     assert!(node.stop(Signal::SIGTERM).success());
-    let CommandOutput { success: ok, stdout: out, stderr: error } = node.run_command(&["status"]);
+    let CommandOutput { success: ok, stdout: out, stderr: error, .. } =
+        node.run_command(&["status"]);
     assert!(!ok, "{out}");
     assert!(
         error.contains("n1") && error.to_lowercase().contains("running"),

@@ -323,6 +323,36 @@ fn a_browser_sees_a_drain() {
     expect_page(&browser, &["Draining", "3 open, ", " left", "50 % of new clients"]);
 }
 
+#[test]
+#[needs(Namespaces, Root, Program("chromedriver"), Program("chromium"), Processor)]
+fn a_browser_sees_which_backends_get_no_clients() {
+    let lab = Lab::new();
+    let web = lab.host("web");
+    let [serving, cordoned, weightless, backup] =
+        [80, 81, 82, 83].map(|port| Backend::start(&web, port, Kind::Echo).address());
+    let (nodes, desk) = nodes(&lab, |config| {
+        config.balancers.push(format!(
+            "{{listen: 'vip:80', healthCheck: tcp, backends: [{{address: '{serving}', maxConnections: 1}}, \
+             '{cordoned}', {{address: '{weightless}', weight: 0}}, {{address: '{backup}', backup: true}}]}}"
+        ));
+    });
+    let browser = Browser::start(&desk);
+    holder(&nodes);
+    browser.open(&format!("http://{}/", page(&nodes[0])));
+    expect_page(&browser, &["Healthy", "✓ Up", "Weight 0", "another backend comes first"]);
+
+    assert!(nodes[1].run_command(&["cordon", "--backend", &cordoned.to_string()]).success);
+    expect_page(&browser, &["Healthy", "Cordoned\non pi2, "]);
+
+    let connect = || desk.enter(|| TcpStream::connect((lab::net::VIP4, 80)));
+    drop(connect());
+    let _clients = [(); 3].map(|()| connect());
+    expect_page(&browser, &["Degraded", "2 waiting", "wait for a place", "s on average"]);
+    if let Some(file) = std::env::var_os("KUBE_VIP_NARROW_SCREENSHOT") {
+        browser.screenshot(375, Path::new(&file));
+    }
+}
+
 /// Runs promtool(1) with these arguments and this input.
 fn promtool(words: &[&str], input: &str) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));

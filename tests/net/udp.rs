@@ -45,7 +45,7 @@ fn dns_servers_share_an_address_and_one_of_them_can_die() {
         assert_eq!(answer, Some(hosts[1].ip4()), "no question needs to be repeated");
     }
 
-    let CommandOutput { success: moved, stdout: said, stderr: errors } =
+    let CommandOutput { success: moved, stdout: said, stderr: errors, .. } =
         cluster.nodes[holder].hand_over(&[]);
     assert!(moved, "{said}{errors}");
     let other = cluster.wait_holder_other_than(holder);
@@ -186,7 +186,7 @@ fn sessions_survive_a_move_of_their_address() {
         .count();
     assert!(used > 1, "they are spread");
     for _ in 0..3 {
-        let CommandOutput { success: moved, stdout: said, stderr: errors } =
+        let CommandOutput { success: moved, stdout: said, stderr: errors, .. } =
             cluster.nodes[holder].hand_over(&[]);
         assert!(moved, "{said}{errors}");
         let longest = clients.iter_mut().map(Client::ask).max();

@@ -45,6 +45,8 @@ fn upgrade_and_roll_back(earlier: OsString) {
     for program in [&binary(), &earlier] {
         replace_all_at_once(&cluster, program);
     }
+    replace_all_at_once(&cluster, &binary());
+    roll_back_with_cordon(&cluster, &backend, &earlier);
     watch.assert_one_holder();
 }
 
@@ -157,4 +159,35 @@ fn replace_all_at_once(cluster: &Cluster, program: &OsStr) {
     cluster.wait_settled();
     assert!(cordoned.wait_status().cordoned, "the nodes remember what they have decided");
     run(cordoned, &["uncordon"]);
+}
+
+/// An earlier build may not know cordons of backends. It must run beside them, and leave them alone.
+fn roll_back_with_cordon(cluster: &Cluster, backend: &Backend, earlier: &OsStr) {
+    let address = backend.address().to_string();
+    let cordon = ["cordon", "--force", "--backend", &address];
+    let [first, second, _] = &cluster.nodes[..] else { unreachable!("there are three nodes") };
+    let replace = |node: &Node, program: &OsStr| {
+        assert!(node.stop(Signal::SIGTERM).success());
+        node.install(program);
+        node.restart();
+        cluster.wait_settled();
+    };
+    run(first, &cordon);
+
+    replace(second, earlier);
+    let knows_cordons =
+        second.wait_status().machine.facts.is_some_and(|facts| facts.knows_backend_cordons);
+    if !knows_cordons {
+        first.wait_status_says("on n2 is too old to spare cordoned backends");
+        assert!(first.run_command(&cordon).stderr.contains("on n2 is too old"));
+    }
+
+    for program in [earlier, &binary()] {
+        for node in &cluster.nodes {
+            replace(node, program);
+        }
+    }
+    wait_until("the cordon is back", secs(10), || second.wait_status().backend_cordons.len() == 1);
+    run(second, &["uncordon", "--backend", &address]);
+    second.wait_status_says("Healthy");
 }

@@ -30,6 +30,8 @@ pub(crate) enum EndCause {
     BackendDown,
     /// All clients go to a backup, or return from it.
     Switched,
+    /// `cordon --backend --close`.
+    Cordoned,
     /// A reload has removed the backend, the load balancer or its VIP.
     Removed,
     /// This node lacks descriptors, ports or memory.
@@ -50,6 +52,7 @@ impl EndCause {
             Self::Idle => "idle",
             Self::BackendDown => "backend-down",
             Self::Switched => "switched",
+            Self::Cordoned => "cordoned",
             Self::Removed => "removed",
             Self::Overload => "overload",
             Self::Moved => "moved",

@@ -20,6 +20,7 @@ use crate::forwarder_handle::ForwarderTask;
 use crate::moves::VipChange;
 use event_listener::Event;
 use futures_channel::mpsc::UnboundedReceiver;
+use kube_vip_common::backend_name::BackendName;
 use kube_vip_config::BalancerConfig;
 use kube_vip_status::Obstacle;
 use kube_vip_sys::clock::{Instant, now};
@@ -108,7 +109,9 @@ impl Forwarder {
         vip_changes: UnboundedReceiver<VipChange>,
         executor: &Rc<LocalExecutor<'static>>,
     ) -> Result<Rc<Self>, ListenError> {
-        let engine = ForwardingEngine::open(options.limits, options.serve_vip_always, vip_changes)?;
+        let mut engine =
+            ForwardingEngine::open(options.limits, options.serve_vip_always, vip_changes)?;
+        engine.set_cordons(options.cordons);
         let forwarder = Self::new(engine, executor);
         forwarder.apply_config(options.config)?;
         Ok(forwarder)
@@ -170,6 +173,14 @@ impl Forwarder {
                 return summary;
             }
             changed.await;
+        }
+    }
+
+    /// See [`ForwarderHandle::set_cordons`](super::ForwarderHandle::set_cordons).
+    pub(super) fn set_cordons(&self, cordons: Vec<BackendName>) {
+        let is_backend_returning = self.engine().set_cordons(cordons);
+        if is_backend_returning {
+            self.health_checker.check_now();
         }
     }
 

@@ -89,6 +89,9 @@ impl PoolState {
 }
 
 fn describe(backend: &BackendStatus) -> String {
+    if !backend.cordons.is_empty() {
+        return format!("{backend} (cordoned)");
+    }
     if backend.weight == 0 {
         return format!("{backend} (weight 0)");
     }

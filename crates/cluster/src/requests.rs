@@ -1,9 +1,11 @@
 //! What a node can ask of another one, and the answers.
 
 use crate::consensus::{ConsensusRequest, ConsensusResponse};
+use kube_vip_common::backend_name::BackendName;
 use kube_vip_common::encoding::read_if_known;
 use kube_vip_holds::{Router, RouterEntry, RouterProblem, Statement};
 use kube_vip_status::NodeReport;
+use kube_vip_status::cordons::survey::BackendSurvey;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::net::IpAddr;
 
@@ -22,6 +24,13 @@ pub enum PeerRequest {
     TestRouter(Box<TestStep>),
     /// Asks the member to try a VIP as a client would: the given port, or else all of its ports.
     AskAsClient(IpAddr, Option<u16>),
+    /// Asks what the member knows about some backends.
+    SurveyBackends {
+        /// Which ones.
+        name: BackendName,
+        /// Those that are cordoned then lose their clients.
+        close: bool,
+    },
 }
 
 /// Answers a [`PeerRequest`].
@@ -45,6 +54,8 @@ pub enum PeerResponse {
     ),
     /// Answers each [`TestStep`] except `Locate`.
     RouterCounts(RouterCounts),
+    /// Answers [`PeerRequest::SurveyBackends`].
+    BackendSurvey(Box<BackendSurvey>),
 }
 
 /// What a node of a pair tells its partner.

@@ -53,7 +53,8 @@ use std::path::Path;
 /// sentence that starts with the value.
 pub mod values {
     pub use crate::schema::hosts::{
-        Listen, check_server_host, parse_host_address, parse_host_name, parse_vip,
+        Listen, check_server_host, parse_backend_name, parse_host_address, parse_host_name,
+        parse_vip,
     };
     pub use crate::schema::limits::{self, format_duration};
     pub use crate::schema::validators::{

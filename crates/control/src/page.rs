@@ -26,7 +26,7 @@ use std::time::Duration;
 const PAGE_HTML: &str = include_str!("page.html");
 /// Allows the page to run only its own script, which has this SHA-256 hash, and to load data only
 /// from this server.
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'sha256-9pRdav7g9MmndaBm6ygRH/uNCxsQt0UvSgT0YKi7zlQ='; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'sha256-T8HAFbB85p/w1vW7qTju0e4rxxeOJNU6mzxQLH10aOE='; \
     style-src 'sha256-Zn9SE3guG9OcsRXn1pxGh03koWd+hx074tM5urgjXq8='; img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 /// A connection that is still open is closed once this many newer ones have been accepted.
 const MAX_PAGE_CONNECTIONS: usize = 64;

@@ -1,8 +1,10 @@
 //! Messages on the control socket.
 
+use kube_vip_common::backend_name::BackendName;
 use kube_vip_common::encoding;
 use kube_vip_holds::NodeId;
 use kube_vip_status::Health;
+pub use kube_vip_status::cordons::survey::{Consent, Progress};
 pub use kube_vip_status::explanation::DrillPlan;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -32,7 +34,7 @@ pub enum ControlRequest {
     BlameFile,
     /// Gets `ConfigFile`.
     ConfigFile,
-    /// Gets `Done` or `Reloaded` when the command has finished, or `NeedsPromise`.
+    /// Gets `Done`, `Reloaded` or `Progress` when the command has finished, or `NeedsPromise`.
     Command(ControlCommand),
 }
 
@@ -66,6 +68,8 @@ pub enum Reply {
     Reloaded(Reloaded),
     /// The absolute path of the node's configuration.
     ConfigFile(PathBuf),
+    /// Answers [`ControlCommand::Backend`].
+    Progress(Progress),
 }
 
 /// The reply to [`ControlCommand::Reload`].
@@ -143,6 +147,28 @@ pub enum ControlCommand {
         /// `None`: the VIP's known ports.
         port: Option<u16>,
     },
+    /// Do one step of `cordon --backend` or `uncordon --backend`.
+    Backend {
+        /// The argument of `--backend`.
+        name: BackendName,
+        /// What to do.
+        step: BackendStep,
+    },
+}
+
+/// The command line does the waiting, so that any number of commands can wait at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BackendStep {
+    /// Take the backend out.
+    Cordon(Consent),
+    /// Ask whether it still has connections.
+    WatchDrain,
+    /// Reset its connections, and move its UDP sessions.
+    Close,
+    /// Lift its cordons.
+    Uncordon,
+    /// Ask whether it is up.
+    WatchReturn,
 }
 
 /// Why the daemon hasn't done what was asked, and what to do. Only people read it.
@@ -191,6 +217,10 @@ impl ControlCommand {
             Self::Recover { .. } => "node recover".to_owned(),
             Self::Drain => "node drain".to_owned(),
             Self::AskAsClient { .. } => "drill".to_owned(),
+            Self::Backend { name, step: BackendStep::Uncordon | BackendStep::WatchReturn } => {
+                format!("uncordon --backend {name}")
+            }
+            Self::Backend { name, .. } => format!("cordon --backend {name}"),
         }
     }
 }

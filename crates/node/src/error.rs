@@ -3,6 +3,7 @@
 use kube_vip_balancer::ListenError;
 use kube_vip_cluster::consensus::{RecoveryError, StorageError, WriteError};
 use kube_vip_cluster::peers;
+use kube_vip_common::backend_name::BackendName;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::join_all;
 use kube_vip_config::ConfigError;
@@ -11,6 +12,7 @@ use kube_vip_control::socket::BindError;
 use kube_vip_holds::NodeId;
 use kube_vip_keeper::KeeperReloadError;
 use kube_vip_preflight::UntrustedFile;
+use kube_vip_status::cordons::MAX_CORDONS;
 use kube_vip_sys::programs::launcher::LauncherEnded;
 use kube_vip_sys::runtime::NoResult;
 use std::io;
@@ -103,6 +105,9 @@ pub enum CommandError {
     /// A handover was refused, or no node has followed it.
     #[error(transparent)]
     Handover(#[from] HandoverError),
+    /// A backend wasn't cordoned or uncordoned.
+    #[error(transparent)]
+    Backend(#[from] BackendError),
     /// The command couldn't be written to the Raft log.
     #[error(transparent)]
     Write(#[from] WriteError),
@@ -114,6 +119,43 @@ pub enum CommandError {
         "the change was refused: {0}\nThe node keeps its configuration. Correct this, and reload again."
     )]
     Reload(#[from] ReloadError),
+}
+
+/// Why `cordon --backend` or `uncordon --backend` has failed.
+#[derive(Debug, Error)]
+pub enum BackendError {
+    /// The name is probably mistyped.
+    #[error("no load balancer has the backend {0}. `sudo kube-vip status` lists the backends")]
+    Unknown(BackendName),
+    /// With the load balancers that would have no backend.
+    #[error("{0} is the last working backend of {1}. Use `--force` to cordon it anyway")]
+    Last(BackendName, String),
+    /// With the load balancers that have `closeWhenDown`, and would switch.
+    #[error(
+        "without {0}, {1} would switch to another backend, and cut all connections at once (`closeWhenDown`). Use `--close` to do that"
+    )]
+    WouldCut(BackendName, String),
+    /// With the nodes that would go on using the backend.
+    #[error(
+        "the kube-vip on {0} is too old to cordon backends. Upgrade it, or give the backend `weight: 0`"
+    )]
+    OldBuild(String),
+    /// The list of cordons is full.
+    #[error(
+        "{MAX_CORDONS} backends are cordoned already. Uncordon some, and remove them from `backends`"
+    )]
+    TooMany,
+    /// Somebody has run `uncordon` while `cordon` waited.
+    #[error("the cordon of {0} was lifted meanwhile, so it gets clients again")]
+    Lifted(BackendName),
+    /// With the cordon that still applies, which also concerns other backends.
+    #[error(
+        "{0} is still cordoned as a part of {1}. `sudo kube-vip uncordon --backend {1}` lifts that"
+    )]
+    StillCordoned(BackendName, BackendName),
+    /// With the nodes that have a connection to each other node.
+    #[error("this node has no vote, and can't ask all nodes. Run the command on one of {0}")]
+    NoVote(String),
 }
 
 /// A VIP can't move as ordered.

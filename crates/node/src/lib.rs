@@ -22,6 +22,7 @@
 
 mod clients; // lets a new holder tickle the clients of the last one
 mod context;
+mod cordons; // the backends that are taken out, on all nodes
 mod core;
 mod daemon;
 mod drill; // tries the ports of a VIP for `kube-vip drill`

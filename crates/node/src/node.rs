@@ -2,6 +2,7 @@
 
 use crate::clients::Clients;
 use crate::context::Context;
+use crate::cordons::SharedCordons;
 use crate::error::NodeError;
 use crate::health::Health;
 use crate::history::SharedHistory;
@@ -26,6 +27,7 @@ use std::sync::Arc;
 pub struct Node {
     pub(crate) context: Rc<Context>,
     pub(crate) history: Rc<SharedHistory>,
+    pub(crate) cordons: SharedCordons,
     pub(crate) pair: Pair,
     pub(crate) clients: Clients,
     /// Only the driver changes the hooks.

@@ -82,6 +82,7 @@ mod tests {
     fn all_files_of_the_state_directory_are_compatible() {
         compatibility::check_type::<std::time::Duration>("state-longest-lease");
         compatibility::check_type::<kube_vip_status::history::History>("state-history");
+        compatibility::check_type::<kube_vip_status::cordons::Cordons>("state-cordons");
         compatibility::check_type::<kube_vip_holds::Agreement>("state-pair");
         for name in kube_vip_config::STATE_FILES {
             assert!(

@@ -42,6 +42,9 @@ pub struct NodeFacts {
     pub files: FileFacts,
     /// The node has lately been silent for no more than one hiccup.
     pub is_steady: bool,
+    /// False for a build without `cordon --backend`.
+    #[serde(default)]
+    pub knows_backend_cordons: bool,
 }
 
 impl NodeFacts {

@@ -172,6 +172,11 @@ impl Metrics {
                 backend.is_failing(),
                 "The backend is down, and that is not intended",
             );
+            series.add(
+                "backend_cordoned",
+                !backend.cordons.is_empty(),
+                "The backend gets no clients until kube-vip uncordon",
+            );
             series.add("backend_connections", backend.open, "Open connections");
             series.add("backend_connected_total", backend.connected, "Successful connections");
             series.add("backend_failed_total", backend.failed, "Failed connections");
@@ -309,7 +314,7 @@ mod tests {
         }
         assert_eq!(
             (known.len(), seen.len()),
-            (8 + 1 + 9 + 6 + 9, 8 + 1 + 2 * 8 + 1 + 2 * 6 + 2 * 2 * 9),
+            (8 + 1 + 9 + 6 + 10, 8 + 1 + 2 * 8 + 1 + 2 * 6 + 2 * 2 * 10),
             "{text}"
         );
     }

@@ -479,7 +479,9 @@ fn backend_row(instances: &[Instance], backend: &BackendStatus) -> Row {
         nodes if answers_somewhere => format!("down from {}", join_few(nodes)),
         _ => BackendState::Down.name().to_owned(),
     };
-    if backend.weight != 1 {
+    if !backend.cordons.is_empty() {
+        state += ", cordoned";
+    } else if backend.weight != 1 {
         state += &format!(", weight {}", backend.weight);
     }
     if backend.backup {
@@ -498,7 +500,8 @@ fn backend_row(instances: &[Instance], backend: &BackendStatus) -> Row {
         sum(|view| view.ends.timeouts).to_string(),
         average_us.map_or("-".to_owned(), format_average),
     ];
-    Row { tone: if down_on.is_empty() { Tone::Plain } else { Tone::Bad }, cells }
+    let is_failing = views.iter().any(|view| view.is_failing());
+    Row { tone: if is_failing { Tone::Bad } else { Tone::Plain }, cells }
 }
 
 /// Formats a time in microseconds, e.g. `0.4 ms`, `250 ms` or `12 s`.

@@ -279,9 +279,13 @@ _kube-vip() {
             esac
             ;;
         kube-vip_cordon)
-            opts="--help --config -c --force"
+            opts="--help --config -c --backend --close --force"
             case "${prev}" in
                 --config | -c)
+                    COMPREPLY=()
+                    return 0
+                    ;;
+                --backend)
                     COMPREPLY=()
                     return 0
                     ;;
@@ -292,9 +296,13 @@ _kube-vip() {
             esac
             ;;
         kube-vip_uncordon)
-            opts="--help --config -c"
+            opts="--help --config -c --backend"
             case "${prev}" in
                 --config | -c)
+                    COMPREPLY=()
+                    return 0
+                    ;;
+                --backend)
                     COMPREPLY=()
                     return 0
                     ;;

@@ -3,7 +3,7 @@ function __fish_kube-vip_using_command
     set -e cmd[1]
     set -l target_cmd $argv
 
-    set -l known_value_flags 'c' 'config' 'health-check' 'image' 'interface' 'kubeconfig' 'log' 'nodes' 'port' 'services' 'set' 'to' 'vip' 
+    set -l known_value_flags 'backend' 'c' 'config' 'health-check' 'image' 'interface' 'kubeconfig' 'log' 'nodes' 'port' 'services' 'set' 'to' 'vip' 
 
     set -l i 1
     set -l cleaned_cmd
@@ -52,8 +52,8 @@ complete -c kube-vip -n '__fish_kube-vip_using_command' -f -a 'check' -d 'find t
 complete -c kube-vip -n '__fish_kube-vip_using_command' -f -a 'reload' -d 'apply this machine\'s changed configuration, without closing connections'
 complete -c kube-vip -n '__fish_kube-vip_using_command' -f -a 'handover' -d 'move a VIP to another node. Works on any running node'
 complete -c kube-vip -n '__fish_kube-vip_using_command' -f -a 'drill' -d 'test the setup: moves each VIP through all nodes and back, has another machine probe its ports, and prints the longest downtime'
-complete -c kube-vip -n '__fish_kube-vip_using_command' -f -a 'cordon' -d 'move all VIPs away from a node, e.g. for maintenance. It gets none until `uncordon`, even after a restart, but still votes'
-complete -c kube-vip -n '__fish_kube-vip_using_command' -f -a 'uncordon' -d 'let a node have VIPs again, after `cordon`'
+complete -c kube-vip -n '__fish_kube-vip_using_command' -f -a 'cordon' -d 'take a node or a backend out for maintenance, until `uncordon`, even after a restart. A node gives up its VIPs, but still votes. A backend gets no new clients on any node, and the command waits up to `drainTimeout` for its connections to end'
+complete -c kube-vip -n '__fish_kube-vip_using_command' -f -a 'uncordon' -d 'let a node have VIPs again, or a backend clients, after `cordon`'
 complete -c kube-vip -n '__fish_kube-vip_using_command' -f -a 'node' -d 'repair, drain or clean up this node'
 complete -c kube-vip -n '__fish_kube-vip_using_command' -f -a 'sample' -d 'print a configuration, a manifest for Kubernetes, or a new secret'
 complete -c kube-vip -n '__fish_kube-vip_using_command' -f -a 'import' -d 'convert a configuration of keepalived, HAProxy or nginx, and list what can\'t be converted'
@@ -99,9 +99,12 @@ complete -c kube-vip -n '__fish_kube-vip_using_command drill' -l config -s c -r 
 complete -c kube-vip -n '__fish_kube-vip_using_command drill' -l port -r -F -d 'TCP port that the client connects to. Default: those of `spread`, `redirect` and the load balancers, or else those in `healthCheck`'
 complete -c kube-vip -n '__fish_kube-vip_using_command cordon' -l help -d 'display usage information'
 complete -c kube-vip -n '__fish_kube-vip_using_command cordon' -l config -s c -r -F -d 'the configuration of the running node, or its control socket. Default: the only node that runs on this machine'
-complete -c kube-vip -n '__fish_kube-vip_using_command cordon' -l force -d 'cordon the node even if no other node can take its VIPs. They stay until another node can'
+complete -c kube-vip -n '__fish_kube-vip_using_command cordon' -l backend -r -F -d 'cordon this backend instead of a node: an IP address or a host name of `backends`, optionally with :PORT'
+complete -c kube-vip -n '__fish_kube-vip_using_command cordon' -l close -d 'with --backend: after the wait, reset the remaining connections, and move the UDP sessions'
+complete -c kube-vip -n '__fish_kube-vip_using_command cordon' -l force -d 'cordon even the last working backend, or a node whose VIPs no other node can take. They stay until another node can'
 complete -c kube-vip -n '__fish_kube-vip_using_command uncordon' -l help -d 'display usage information'
 complete -c kube-vip -n '__fish_kube-vip_using_command uncordon' -l config -s c -r -F -d 'the configuration of the running node, or its control socket. Default: the only node that runs on this machine'
+complete -c kube-vip -n '__fish_kube-vip_using_command uncordon' -l backend -r -F -d 'uncordon this backend instead of a node, and wait until all nodes see it up'
 complete -c kube-vip -n '__fish_kube-vip_using_command node' -l help -d 'display usage information'
 complete -c kube-vip -n '__fish_kube-vip_using_command node' -f -a 'recover' -d 'continue without a quorum, if the other nodes are off. Or repair the cluster, if `status` says that the nodes can\'t agree'
 complete -c kube-vip -n '__fish_kube-vip_using_command node' -f -a 'drain' -d 'with `spread`: give new clients to the other nodes until a restart or `uncordon`, and wait for open connections. systemd runs this before a shutdown'

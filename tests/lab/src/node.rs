@@ -203,6 +203,8 @@ fn command_for(program: &OsStr) -> Command {
 pub struct CommandOutput {
     /// `status` succeeds whatever it has to say.
     pub success: bool,
+    /// `None` after a signal.
+    pub code: Option<i32>,
     pub stdout: String,
     pub stderr: String,
 }
@@ -439,6 +441,7 @@ impl Node {
             words[0] == "status" && !words.contains(&"--holder") && !stdout.is_empty();
         CommandOutput {
             success: output.status.success() || has_shown_status,
+            code: output.status.code(),
             stdout,
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
         }

@@ -13,6 +13,7 @@ use kube_vip_common::connections::ConnectionNews;
 use kube_vip_common::encoding;
 use kube_vip_holds::{Ack, CandidateMessage, Heartbeat, NodeId, RunId, VoterMessage};
 use kube_vip_status::NodeFacts;
+use kube_vip_status::cordons::Cordons;
 use kube_vip_status::history::{Change, skip_unreadable};
 use serde::de::{self, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
@@ -105,6 +106,8 @@ pub enum PeerMessage {
     Facts(Arc<NodeFacts>),
     /// The clients that the sender serves: all on each new connection, and then the changes.
     Clients(ConnectionNews),
+    /// All orders about backends that the sender knows: on each new connection, and after each change.
+    Cordons(Cordons),
 }
 
 impl PeerMessage {

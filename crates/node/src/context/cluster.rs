@@ -13,7 +13,7 @@ use std::time::Duration;
 
 /// The longest wait for a peer's report. The usual request timeout grows with the lease, and could
 /// be longer than `status` waits.
-const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Cluster {
     pub network: Rc<PeerNetwork>,

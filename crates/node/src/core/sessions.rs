@@ -117,7 +117,10 @@ impl Sessions {
             }
             PeerMessage::Ack(ack) => self.candidate.handle(CandidateInput::Ack(from, ack), now),
             // The driver handles these messages itself.
-            PeerMessage::History(_) | PeerMessage::Facts(_) | PeerMessage::Clients(_) => {}
+            PeerMessage::History(_)
+            | PeerMessage::Facts(_)
+            | PeerMessage::Clients(_)
+            | PeerMessage::Cordons(_) => {}
         }
     }
 

@@ -21,6 +21,7 @@ pub(super) fn tell_message(from: &NodeId, to: &NodeId, message: &PeerMessage) {
         PeerMessage::Heartbeat(_)
         | PeerMessage::Ack(_)
         | PeerMessage::History(_)
+        | PeerMessage::Cordons(_)
         | PeerMessage::Facts(_)
         | PeerMessage::Clients(_) => {}
     }

@@ -119,6 +119,9 @@ impl Daemon {
             ControlCommand::Recover { is_promised } => {
                 self.run_alone(command, recover(&self.node, *is_promised)).await
             }
+            ControlCommand::Backend { name, step } => {
+                return self.do_backend_step(name, *step).await.map(Reply::Progress);
+            }
             ControlCommand::Drain => self.drain_this_node().await,
             ControlCommand::AskAsClient { vip, port } => {
                 let asker = drill::ask_from_outside(&self.node, *vip, *port).await?;

@@ -7,6 +7,7 @@ pub(crate) mod peers; // messages of other nodes, and the Raft log
 
 use crate::clients::Clients;
 use crate::context::{Context, NodeParts};
+use crate::cordons::SharedCordons;
 use crate::core::vip::{Action, VipInput, new_claim_log};
 use crate::core::{Core, CoreSettings, FenceState, Input, Output, Scope};
 use crate::error::{NodeError, ReloadError};
@@ -95,6 +96,7 @@ impl Node {
         let saved_lease =
             stored::read(&writer, LEASE_FILE_NAME).unwrap_or(settings::longest_lease(&inventory));
         let history = SharedHistory::read(&writer);
+        let cordons = SharedCordons::read(&writer);
 
         let me = config.local.id.clone();
         let has_voter = inventory.voters != Voters::Nobody;
@@ -110,6 +112,7 @@ impl Node {
         Self {
             context: Rc::new(Context::new(me, parts, config, inventory, core, writer)),
             history: Rc::new(history),
+            cordons,
             pair: Pair::default(),
             clients: Clients::default(),
             hooks: RefCell::default(),

@@ -68,6 +68,7 @@ pub(crate) fn collect(node: &Node) -> NodeFacts {
         problems: list_problems(node).iter().map(|problem| problem.report(&node.me)).collect(),
         files: describe_files(node),
         is_steady: core.silences.steadiness == Steadiness::Steady,
+        knows_backend_cordons: true,
     }
 }
 

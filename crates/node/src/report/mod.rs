@@ -75,6 +75,11 @@ pub(crate) fn status_from(node: &Node, mut reports: Reports) -> NodeStatus {
         machine.drain = report.drain;
     }
 
+    // Without the counters, each cordon would seem to match no backend.
+    if !status.machine.balancers.is_empty() || node.config().balancers.is_empty() {
+        status.backend_cordons = node.cordons.get().in_force().cloned().collect();
+    }
+
     // Add the conclusions that follow from the facts above and from the bids for each VIP.
     judge(&mut status, &|vip| core.bidders(vip));
     status.verdict = adapt_advice(&status.verdict);
