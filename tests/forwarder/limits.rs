@@ -215,9 +215,10 @@ fn running_out_of_local_ports_is_not_the_backends_fault() {
     );
     assert_eq!((s.backends[0].connected, s.backends[1].connected, s.no_backend), (0, 4, 3));
     let told = log();
+    let [cause, first_client] = &told[..] else { panic!("two lines: {told:?}") };
     assert!(
-        told.len() == 1 && told[0].contains("ip_local_port_range"),
-        "one line with the cause: {told:?}"
+        cause.contains("ip_local_port_range") && first_client.ends_with("end=no-backend"),
+        "{told:?}"
     );
     direct.into_iter().for_each(rst); // a FIN would leave the ports in TIME-WAIT
     let mut c = client();
