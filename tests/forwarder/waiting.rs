@@ -350,10 +350,22 @@ fn a_backend_that_only_listens_between_its_jobs_gets_all_of_them() {
     lab::wait_until("the stop ends", LONG, || stop.is_finished());
 }
 
+/// One after the other, their retries would take minutes.
+#[test]
+#[needs(Namespaces)]
+fn the_clients_of_a_dead_backend_do_not_wait_for_each_other() {
+    const JOBS: u64 = 60;
+    let printer = Printer::start(|options| {
+        options.config.balancers[0].backends[0].target = BackendTarget::Address(unused_address());
+    });
+    let _clients: Vec<_> = (0..JOBS).map(|_| send_job()).collect();
+    printer.rig.until("all are reset", |status| status.no_backend == JOBS);
+}
+
 /// As with HAProxy, a refusal only costs the retries of the client whose turn it is.
 #[test]
 #[needs(Namespaces)]
-fn a_backend_that_refuses_for_long_loses_one_job_at_a_time() {
+fn a_backend_that_refuses_for_some_seconds_only_loses_one_job() {
     const JOBS: usize = 6;
     lab::sh("ip link set lo up");
     let (address, socket) = reserved_address();

@@ -71,8 +71,8 @@ impl ForwardingEngine {
         let Some(conn) = self.connections.get_mut(key) else { return };
         let listener = &mut self.listeners[conn.listener];
 
-        if listener.pool.is_full(self.now) {
-            // A backend works, so the failures so far don't count.
+        if listener.are_all_places_taken(self.now) {
+            // It isn't this client's turn, so its failures so far don't count.
             conn.retries_left = CONNECT_RETRIES;
             self.wait_for_place(key);
         } else if conn.retries_left > 0 && listener.pool.has_usable_backend() {
@@ -81,6 +81,7 @@ impl ForwardingEngine {
             listener.retrying_count += 1;
         } else {
             listener.counters.no_backend += 1;
+            listener.seems_dead = true;
             // This says more than an earlier move, after which a backend should still get the request.
             conn.end_cause = Some(EndCause::NoBackend);
             self.reset_connection(key);
