@@ -60,6 +60,7 @@ fn a_machine_is_cordoned_in_all_load_balancers_however_they_name_it() {
     for (cordon, expected) in [
         ("192.0.2.1", [1, 0, 0, 0]),
         ("192.0.2.1:8080", [1, 0, 0, 1]),
+        ("127.0.1.1", [1, 1, 1, 1]),
         ("SELF", [1, 0, 0, 0]),
         ("self:8081", [1, 1, 1, 0]),
         ("192.0.2.2:8081", [1, 1, 1, 1]),

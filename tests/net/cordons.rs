@@ -177,7 +177,7 @@ fn connections_that_outlast_the_wait_are_only_cut_on_request() {
     assert_eq!(connections.each_ref().map(is_alive), [true, false, true, false]);
     assert_says(&node.log(), " end=cordoned");
 
-    node.stop(Signal::SIGTERM);
+    node.kill_both();
     node.restart();
     wait_until("the VIP is held", secs(20), || node.has_vip());
     wait_for_backends(&node);
@@ -223,4 +223,30 @@ fn mistakes_are_refused_and_a_dead_backend_fails_the_uncordon() {
     node.wait_status_says("no load balancer has it any more");
     run(&node, &format!("uncordon --backend {one}"), 0);
     assert_eq!(node.wait_status().backend_cordons, []);
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_replica_only_counts_as_back_after_a_new_check() {
+    let lab = Lab::new();
+    let hosts = ["primary", "replica"].map(|name| lab.host(name));
+    let [primary, replica] = hosts.each_ref().map(|host| Backend::start(host, 80, Kind::Web));
+    replica.set_health(503);
+    let node = start_single(&lab, |config| {
+        config.balancers.push(format!(
+            "{{listen: 'vip:80', closeWhenDown: true, healthCheck: {{http: /healthz, interval: 1h}}, backends: [{}, {}]}}",
+            primary.yaml(),
+            replica.yaml()
+        ));
+    });
+    let backend = format!("--backend {}", replica.address());
+
+    run(&node, &format!("cordon {backend}"), 0);
+    assert_says(&run(&node, &format!("uncordon {backend}"), 0), "answers, but is passive");
+
+    run(&node, &format!("cordon {backend}"), 0);
+    replica.kill(&hosts[1]);
+    let mut command = lab::node::kube_vip();
+    command.arg("uncordon").args(backend.split(' ')).arg("-c").arg(node.file());
+    node.host.spawn("uncordon", &command).wait_for_log("connection refused", secs(20));
 }

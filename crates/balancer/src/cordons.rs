@@ -106,14 +106,14 @@ impl ForwardingEngine {
         survey.rise_secs = survey.rise_secs.max(rise_time.as_secs() + 1);
 
         for backend in named {
-            let why = match self.backend_state(pool, backend) {
-                BackendState::Down => backend.down_reason.as_deref().unwrap_or("it is down"),
-                state if state == BackendState::Unknown || backend.is_returning => {
-                    "its health check hasn't passed yet"
-                }
-                _ => continue,
-            };
-            survey.not_up_because = Some(why.to_owned());
+            let state = self.backend_state(pool, backend);
+            if backend.is_returning || state == BackendState::Unknown {
+                survey.not_up_because = Some("its health check hasn't passed yet".to_owned());
+            } else if state == BackendState::Down {
+                survey.not_up_because = Some(backend.down_reason.clone().unwrap_or_default());
+            } else if state == BackendState::Passive {
+                survey.passive_balancers.insert(config.name.clone());
+            }
         }
     }
 

@@ -317,7 +317,8 @@ fn pass_findings_to(
                     BackendHealth::Down(reason)
                 }
             }
-            HealthFinding::InDoubt(_) => return, // only matters for the health checks of a VIP
+            // The doubt itself only matters for the health checks of a VIP.
+            HealthFinding::InDoubt(_) => return engine.borrow_mut().on_check_ended(backend),
         };
         engine.borrow_mut().on_health_result(backend, health);
     })

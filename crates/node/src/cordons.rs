@@ -9,7 +9,7 @@ use kube_vip_holds::NodeId;
 use kube_vip_status::cordons::Cordons;
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::state_writer::StateWriter;
-use log::info;
+use log::{info, warn};
 use std::cell::{Ref, RefCell};
 use std::path::Path;
 
@@ -20,12 +20,22 @@ pub(crate) struct SharedCordons(RefCell<Cordons>);
 impl SharedCordons {
     /// Reads the file. If that is missing or damaged, only the peers know the cordons.
     pub(crate) fn read(writer: &StateWriter) -> Self {
-        Self(RefCell::new(stored::read(writer, FILE_NAME).unwrap_or_default()))
+        let saved = stored::read(writer, FILE_NAME);
+        if saved.is_none() && writer.content(FILE_NAME).is_some() {
+            let file = writer.directory().join(FILE_NAME);
+            warn!(
+                "{} is damaged: no backend is cordoned, unless another node remembers that",
+                file.display()
+            );
+        }
+        Self(RefCell::new(saved.unwrap_or_default()))
     }
 
     /// Returns the cordoned backends for the forwarder, which starts before the node. Blocks.
     pub(crate) fn read_backends(state_dir: &Path) -> Vec<BackendName> {
-        Self::read(&StateWriter::open(state_dir, [FILE_NAME])).get().backends()
+        let saved: Option<Cordons> =
+            stored::read(&StateWriter::open(state_dir, [FILE_NAME]), FILE_NAME);
+        saved.unwrap_or_default().backends()
     }
 
     pub(crate) fn get(&self) -> Ref<'_, Cordons> {

@@ -88,7 +88,10 @@ pub enum CommandError {
     #[error("the nodes can't agree on anything now, because {0}")]
     NoQuorum(String),
     /// With the name that was given, and the names of all nodes.
-    #[error("{0} is not a node of this cluster. Its nodes: {1}")]
+    #[error(
+        "{0} is not a node of this cluster. Its nodes: {1}{hint}",
+        hint = if .0.parse::<IpAddr>().is_ok() { ". To cordon a backend, add `--backend`" } else { "" }
+    )]
     UnknownNode(String, String),
     /// With the address that was given, and all VIPs.
     #[error("{0} is not in the configuration. Its addresses: {all}", all = join_all(.1))]
@@ -127,8 +130,13 @@ pub enum BackendError {
     /// The name is probably mistyped.
     #[error("no load balancer has the backend {0}. `sudo kube-vip status` lists the backends")]
     Unknown(BackendName),
+    /// With the nodes that are silent.
+    #[error("no node that answers has the backend {0}. There is no answer from {1}")]
+    UnknownHere(BackendName, String),
     /// With the load balancers that would have no backend.
-    #[error("{0} is the last working backend of {1}. Use `--force` to cordon it anyway")]
+    #[error(
+        "{0} is the last working backend of {1}: see `sudo kube-vip status`. Use `--force` to cordon it anyway"
+    )]
     Last(BackendName, String),
     /// With the load balancers that have `closeWhenDown`, and would switch.
     #[error(

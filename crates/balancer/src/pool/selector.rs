@@ -27,8 +27,8 @@ impl BackendSelector {
     }
 
     pub(crate) fn matches(&self, backend: &PoolBackend) -> bool {
-        let has_address =
-            [backend.address.ip(), backend.machine].iter().any(|ip| self.addresses.contains(ip));
+        // Not by its `address`: 127.0.1.1 is another machine on each node.
+        let has_address = self.addresses.contains(&backend.machine);
         (has_address && self.has_port_of(&backend.target))
             || self.matches_host_name(&backend.target)
     }

@@ -13,6 +13,10 @@ use kube_vip_status::cordons::MAX_CORDONS;
 use kube_vip_status::cordons::survey::{Consent, Objection, Progress, Surveys};
 use kube_vip_sys::runtime;
 use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How long a command waits until its order is on this node's disk.
+const SAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Daemon {
     pub(super) async fn do_backend_step(
@@ -48,6 +52,11 @@ impl Daemon {
                 None => surveys.describe_return(drain_timeout),
             },
         };
+
+        if is_order {
+            // A single node has no other copy. If its disk hangs, `status` says so.
+            let _ = runtime::timeout(SAVE_TIMEOUT, node.state_writer.flush()).await;
+        }
 
         // Parts of the text come from other machines.
         progress.text = to_printable(&progress.text);
@@ -111,7 +120,7 @@ fn cordon(node: &Node, surveys: &Surveys, consent: Consent) -> Result<Progress, 
         return Err(BackendError::OldBuild(join_all(outdated)));
     }
     if !surveys.is_known() {
-        return Err(BackendError::Unknown(name));
+        return Err(explain_unknown(surveys));
     }
 
     match surveys.find_objection(consent) {
@@ -141,11 +150,19 @@ fn uncordon(node: &Node, surveys: &Surveys) -> Result<Progress, BackendError> {
         lifted.push(name.clone());
         format!("{name} has no cordon of its own")
     } else {
-        return Err(BackendError::Unknown(name.clone()));
+        return Err(explain_unknown(surveys));
     };
 
     for backend in lifted {
         node.cordons.order(node, backend, false);
     }
     Ok(Progress::done(text))
+}
+
+fn explain_unknown(surveys: &Surveys) -> BackendError {
+    let name = surveys.backend.clone();
+    if surveys.silent.is_empty() {
+        return BackendError::Unknown(name);
+    }
+    BackendError::UnknownHere(name, join_all(&surveys.silent))
 }

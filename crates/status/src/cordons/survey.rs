@@ -20,6 +20,8 @@ pub struct BackendSurvey {
     pub switching_balancers: BTreeSet<String>,
     /// Those of `balancers` that have no health check.
     pub unchecked_balancers: BTreeSet<String>,
+    /// Those of `balancers` in which one of these backends is passive, as a replica is.
+    pub passive_balancers: BTreeSet<String>,
     /// Open TCP connections.
     pub connections: u64,
     /// Open UDP sessions.
@@ -121,9 +123,15 @@ impl Surveys {
     pub fn describe_cordon(&self) -> Progress {
         let backend = &self.backend;
         let balancers = join_few(&self.unite(|survey| &survey.balancers));
-        Progress::done(format!(
+        let mut text = format!(
             "{backend} is cordoned: it gets no new clients of {balancers} until `sudo kube-vip uncordon --backend {backend}`"
-        ))
+        );
+
+        let switching = self.unite(|survey| &survey.switching_balancers);
+        if !switching.is_empty() {
+            text += &format!(". Its connections in {} are reset", join_few(&switching));
+        }
+        Progress::done(text)
     }
 
     /// Says whether the backend still has connections.
@@ -145,10 +153,15 @@ impl Surveys {
 
     /// Says what the nodes have closed, given what they had just before.
     pub fn describe_closing(&self) -> Progress {
-        let connections = count(self.add_up(|survey| survey.connections), "connection");
-        let sessions = count(self.add_up(|survey| survey.sessions), "UDP session");
-        let text =
-            format!("{} has no clients: {connections} reset, {sessions} moved", self.backend);
+        let mut text = format!("{} has no clients", self.backend);
+        let connections = self.add_up(|survey| survey.connections);
+        if connections > 0 {
+            text += &format!(", {} reset", count(connections, "connection"));
+        }
+        let sessions = self.add_up(|survey| survey.sessions);
+        if sessions > 0 {
+            text += &format!(", {} moved", count(sessions, "UDP session"));
+        }
         self.name_silent_nodes(Progress::done(text))
     }
 
@@ -166,8 +179,11 @@ impl Surveys {
         }
 
         let unchecked = self.unite(|survey| &survey.unchecked_balancers);
+        let passive = self.unite(|survey| &survey.passive_balancers);
         let text = if !self.is_known() {
             format!("no load balancer has {backend}")
+        } else if !passive.is_empty() {
+            format!("{backend} answers, but is passive in {}", join_few(&passive))
         } else if unchecked.is_empty() {
             format!("{backend} is up")
         } else {
@@ -180,8 +196,9 @@ impl Surveys {
     fn name_silent_nodes(&self, mut progress: Progress) -> Progress {
         if !self.silent.is_empty() {
             let nodes = join_few(&self.silent);
-            progress.text +=
-                &format!(". No answer from {nodes}, which will learn of this on connecting");
+            progress.text += &format!(
+                ". No answer from {nodes}: clients there aren't counted, and the order follows later"
+            );
         }
         progress
     }
