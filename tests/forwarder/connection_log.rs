@@ -132,12 +132,17 @@ fn by_default_only_the_first_error_of_each_kind_is_logged_at_once() {
         assert_eq!(read_out(&mut client).1, Err(ErrorKind::ConnectionReset));
     }
     let _idle = logged.request();
-    let expected = ["in=6 out=0 end=backend-reset", "in=6 out=0 end=idle"];
-    assert_eq!(logged.ends(), expected);
+    assert_eq!(logged.ends(), ["in=6 out=0 end=backend-reset", "in=6 out=0 end=idle"]);
+    assert_eq!(logged.rig.counters().backends[0].ends.timeouts, 1);
+
+    let (_client, mut server) = logged.request();
+    send(&mut server, 3);
+    logged.assert_last("in=6 out=3 end=idle");
+    assert_eq!(logged.rig.counters().backends[0].ends.timeouts, 1, "this one had answered");
 
     let _moved = logged.request();
     logged.rig.hold(false);
-    assert_eq!(logged.ends(), expected);
+    assert_eq!(logged.ends().len(), 3);
 
     logged.rig.ask(|forwarder| forwarder.engine().close_all());
     let lines = (logged.log)();

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 /// The target of the lines of `log: all`. They can be a flood, so the logger keeps them apart.
 pub const ALL_CONNECTIONS_TARGET: &str = "kube_vip_all_connections";
+/// The target of those among them that `log: errors` would have too. No flood may crowd them out.
+pub const FIRST_ERRORS_TARGET: &str = "kube_vip_first_errors";
 
 /// With `log: errors`, equal errors get one line in this time, which spares SD cards.
 const REPEAT_INTERVAL: Duration = Duration::from_mins(1);
@@ -26,6 +28,8 @@ pub(crate) enum EndCause {
     Timeout,
     NoBackend,
     Idle,
+    /// Like `Idle`, but it was the backend's turn.
+    Unanswered,
     /// The backend has failed its health check, or refuses datagrams.
     BackendDown,
     /// All clients go to a backup, or return from it.
@@ -49,7 +53,7 @@ impl EndCause {
             Self::BackendReset => "backend-reset",
             Self::Timeout => "timeout",
             Self::NoBackend => "no-backend",
-            Self::Idle => "idle",
+            Self::Idle | Self::Unanswered => "idle",
             Self::BackendDown => "backend-down",
             Self::Switched => "switched",
             Self::Cordoned => "cordoned",
@@ -160,8 +164,15 @@ struct Repeats {
 pub(crate) struct RecentErrors(BTreeMap<ErrorKind, Repeats>);
 
 impl RecentErrors {
-    /// Returns true if the error is the first of its kind, and should be logged at once.
-    fn add(&mut self, balancer: &str, fields: Fields, now: Instant) -> bool {
+    /// Returns true if the error is the first of its kind, and should be logged at once. The others
+    /// get a line later, unless they have one by `log: all`.
+    fn add(
+        &mut self,
+        balancer: &str,
+        fields: Fields,
+        log: LoggedConnections,
+        now: Instant,
+    ) -> bool {
         let Fields { backend, cause, .. } = fields;
         let kind = ErrorKind { balancer: balancer.to_owned(), backend, cause };
         let Some(repeats) = self.0.get_mut(&kind) else {
@@ -169,7 +180,7 @@ impl RecentErrors {
             return true;
         };
 
-        repeats.count += 1;
+        repeats.count += u64::from(log == LoggedConnections::Errors);
         repeats.latest = fields;
         false
     }
@@ -208,8 +219,10 @@ impl ForwardingEngine {
     /// Logs the end of a client, as far as its load balancer's `log` asks for that.
     pub(crate) fn log_end(&mut self, client: EndedClient) {
         let listener = &self.listeners[client.listener];
-        let is_logged = match listener.config.log {
-            LoggedConnections::Errors => client.cause.is_error() && !listener.config.udp,
+        let log = listener.config.log;
+        let is_error = client.cause.is_error() && !listener.config.udp;
+        let is_logged = match log {
+            LoggedConnections::Errors => is_error,
             LoggedConnections::All => true,
             LoggedConnections::None => false,
         };
@@ -226,10 +239,15 @@ impl ForwardingEngine {
         };
         let line = Line { balancer: &listener.config.name, fields, skipped: 0 };
 
-        if listener.config.log == LoggedConnections::All {
-            log::info!(target: ALL_CONNECTIONS_TARGET, "{line}");
-        } else if self.recent_errors.add(line.balancer, fields, self.now) {
-            log::info!("{line}");
+        let is_first_error =
+            is_error && self.recent_errors.add(line.balancer, fields, log, self.now);
+        match log {
+            LoggedConnections::All if is_first_error => {
+                log::info!(target: FIRST_ERRORS_TARGET, "{line}")
+            }
+            LoggedConnections::All => log::info!(target: ALL_CONNECTIONS_TARGET, "{line}"),
+            _ if is_first_error => log::info!("{line}"),
+            _ => {}
         }
     }
 }
@@ -237,6 +255,7 @@ impl ForwardingEngine {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use LoggedConnections::Errors;
 
     fn at(secs: u64) -> Instant {
         Instant::default() + Duration::from_secs(secs)
@@ -270,10 +289,15 @@ mod tests {
     #[test]
     fn equal_errors_get_one_line_a_minute_and_all_are_counted() {
         let mut errors = RecentErrors::default();
-        assert!(errors.add("web", reset_by(71, 1), at(0)));
-        assert!((2..=1000).all(|port| !errors.add("web", reset_by(71, port), at(1))));
-        assert!(errors.add("web", reset_by(72, 1), at(1)), "another backend");
-        assert!(errors.add("web", Fields { cause: EndCause::Idle, ..reset_by(71, 1) }, at(1)));
+        assert!(errors.add("web", reset_by(71, 1), Errors, at(0)));
+        assert!((2..=1000).all(|port| !errors.add("web", reset_by(71, port), Errors, at(1))));
+        assert!(errors.add("web", reset_by(72, 1), Errors, at(1)), "another backend");
+        assert!(errors.add(
+            "web",
+            Fields { cause: EndCause::Idle, ..reset_by(71, 1) },
+            Errors,
+            at(1)
+        ));
 
         assert_eq!(errors.take_due_lines(at(59)), [""; 0]);
         let [line] = &errors.take_due_lines(at(61))[..] else { panic!("one kind has repeated") };
@@ -282,7 +306,7 @@ mod tests {
             "{line}"
         );
 
-        assert!(!errors.add("web", reset_by(71, 1), at(62)), "it has just had a line");
+        assert!(!errors.add("web", reset_by(71, 1), Errors, at(62)), "it has just had a line");
         assert_eq!(errors.take_due_lines(at(121)).len(), 1);
         assert_eq!(errors.take_due_lines(at(181)), [""; 0]);
         assert!(errors.is_empty());

@@ -5,13 +5,16 @@
 //! stay below journald's limit.
 
 use super::{MAX_LOG_RECORD_BYTES, Reader};
+use kube_vip_balancer::FIRST_ERRORS_TARGET;
 use kube_vip_sys::clock::{Instant, now};
 use kube_vip_sys::tcp;
-use log::Level;
+use log::{Level, Record};
 use nix::sys::stat::{SFlag, fstat};
+use std::borrow::Cow;
 use std::collections::VecDeque;
-use std::fmt::{Arguments, Write};
+use std::fmt::Write;
 use std::io::{self, stderr};
+use std::mem::take;
 use std::os::fd::AsFd;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, sleep};
@@ -19,6 +22,8 @@ use std::time::Duration;
 
 /// About 30,000 lines, so that a move can end all connections of a node at once.
 const MAX_BUFFERED_BYTES: usize = 4 << 20;
+/// The room for other lines that the flood has kept from being written.
+const MAX_URGENT_BYTES: usize = 64 << 10;
 /// Lines are collected for this long, which saves system calls and wake-ups.
 const BATCH_TIME: Duration = Duration::from_millis(20);
 /// Nothing is written while this much waits for the reader: a quarter of a pipe.
@@ -33,6 +38,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// By default, journald accepts 10,000 lines of a service in 30 s (journald.conf(5)).
 const JOURNAL_INTERVAL: Duration = Duration::from_secs(30);
 const JOURNAL_LINES: u32 = 8000;
+/// Begins the lines that are written beyond [`JOURNAL_LINES`]. It is the level `notice`.
+const JOURNAL_NOTICE: &str = "<5>";
 
 /// The end that the forwarder writes to.
 pub(super) struct FloodWriter(Arc<Shared>);
@@ -47,6 +54,8 @@ struct Shared {
 #[derive(Default)]
 struct Buffer {
     lines: String,
+    /// Ordinary lines, which go first.
+    urgent: String,
     /// Lines that have found no room, and that the log hasn't mentioned yet.
     skipped: u64,
     /// The thread has something to write.
@@ -64,19 +73,33 @@ impl FloodWriter {
     }
 
     /// Adds a line. Never waits for the reader.
-    pub(super) fn add(&self, text: &Arguments) {
+    pub(super) fn add(&self, record: &Record) {
         let mut buffer = self.0.lock();
-        if buffer.lines.len() < MAX_BUFFERED_BYTES {
-            buffer.lines += &self.0.reader.begin_line(Level::Info);
-            let _ = writeln!(buffer.lines, "{text}"); // writing to a String can't fail
-        } else {
+        self.0.wake_thread(&mut buffer);
+        if buffer.lines.len() >= MAX_BUFFERED_BYTES {
             buffer.skipped += 1;
+            return;
         }
 
-        if !buffer.is_busy {
-            buffer.is_busy = true;
-            self.0.changed.notify_all();
+        if self.0.reader == Reader::Journald && record.target() == FIRST_ERRORS_TARGET {
+            buffer.lines += JOURNAL_NOTICE;
+        } else {
+            buffer.lines += &self.0.reader.begin_line(Level::Info);
         }
+        let _ = writeln!(buffer.lines, "{}", record.args()); // writing to a String can't fail
+    }
+
+    /// Takes an ordinary line that can't be written now. A terminal doesn't tell how much room it has,
+    /// so a flood can fill it. Returns false if too many wait.
+    pub(super) fn add_urgent(&self, line: &str) -> bool {
+        let mut buffer = self.0.lock();
+        self.0.wake_thread(&mut buffer);
+
+        let has_room = buffer.urgent.len() < MAX_URGENT_BYTES;
+        if has_room {
+            buffer.urgent += line;
+        }
+        has_room
     }
 
     /// Waits until all lines are written, or for [`FLUSH_TIMEOUT`].
@@ -92,28 +115,48 @@ impl Shared {
         self.buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn wake_thread(&self, buffer: &mut Buffer) {
+        if !buffer.is_busy {
+            buffer.is_busy = true;
+            self.changed.notify_all();
+        }
+    }
+
     fn keep_writing(&self) {
         let mut journal = JournalBudget::default();
         let mut next_report = now();
+        // A count that couldn't be written, as on a full disk. It waits for the next lines.
+        let mut untold = 0;
         loop {
             drop(self.changed.wait_while(self.lock(), |buffer| !buffer.is_busy));
             sleep(BATCH_TIME);
 
-            let lines = std::mem::take(&mut self.lock().lines);
+            self.write_urgent_lines();
+            let lines = take(&mut self.lock().lines);
             let newly_skipped = self.write_lines(&lines, &mut journal);
 
             let mut buffer = self.lock();
-            buffer.skipped += newly_skipped;
+            buffer.skipped += newly_skipped + take(&mut untold);
             if buffer.skipped > 0 && (now() >= next_report || buffer.is_ending) {
-                let skipped = std::mem::take(&mut buffer.skipped);
+                let skipped = take(&mut buffer.skipped);
                 drop(buffer);
-                self.report_skipped(skipped);
+                if self.report_skipped(skipped).is_err() {
+                    untold = skipped;
+                }
                 next_report = now() + REPORT_INTERVAL;
                 buffer = self.lock();
             }
 
-            buffer.is_busy = !buffer.lines.is_empty() || buffer.skipped > 0;
+            buffer.is_busy =
+                !buffer.lines.is_empty() || !buffer.urgent.is_empty() || buffer.skipped > 0;
             self.changed.notify_all();
+        }
+    }
+
+    fn write_urgent_lines(&self) {
+        let lines = take(&mut self.lock().urgent);
+        for line in lines.split_inclusive('\n') {
+            let _ = write_with_room_left(line); // if nothing can be written, nobody can be told
         }
     }
 
@@ -126,24 +169,32 @@ impl Shared {
         {
             let (piece, rest) = lines.split_at(last_byte + 1);
             lines = rest;
+            self.write_urgent_lines();
 
-            let count = piece.lines().count() as u32;
-            let is_allowed = self.reader != Reader::Journald || journal.take(count, now());
-            if !is_allowed || write_with_room_left(piece).is_err() {
-                skipped += u64::from(count);
-            }
+            let count = piece.lines().count();
+            let allowed: Cow<str> =
+                if self.reader != Reader::Journald || journal.take(count as u32, now()) {
+                    piece.into()
+                } else {
+                    piece
+                        .split_inclusive('\n')
+                        .filter(|line| line.starts_with(JOURNAL_NOTICE))
+                        .collect()
+                };
+
+            let written = write_with_room_left(&allowed).map_or(0, |()| allowed.lines().count());
+            skipped += (count - written) as u64;
         }
         skipped
     }
 
-    fn report_skipped(&self, count: u64) {
+    fn report_skipped(&self, count: u64) -> io::Result<()> {
         let why = match self.reader {
             Reader::Journald => "because journald only accepts 10,000 lines in 30 s",
-            Reader::Other => "because the log wasn't read or saved fast enough",
+            Reader::Other => "because the log wasn't read or saved in time",
         };
         let text = format!("skipped {count} lines about connections, {why}");
-        // If nothing can be written, nobody can be told.
-        let _ = write_with_room_left(&self.reader.format_record(Level::Warn, &text));
+        write_with_room_left(&self.reader.format_record(Level::Warn, &text))
     }
 }
 

@@ -9,7 +9,7 @@
 mod flood; // the lines of `log: all`
 
 use flood::FloodWriter;
-use kube_vip_balancer::ALL_CONNECTIONS_TARGET;
+use kube_vip_balancer::{ALL_CONNECTIONS_TARGET, FIRST_ERRORS_TARGET};
 use kube_vip_sys::clock::{format_utc, wall_time};
 use kube_vip_sys::pod::adapt_advice;
 use log::{Level, LevelFilter, Log, Metadata, Record};
@@ -68,10 +68,10 @@ impl Log for Logger {
             return;
         }
 
-        if record.target() == ALL_CONNECTIONS_TARGET
+        if [ALL_CONNECTIONS_TARGET, FIRST_ERRORS_TARGET].contains(&record.target())
             && let Some(flood) = self.flood.get_or_init(|| FloodWriter::start(self.reader).ok())
         {
-            flood.add(record.args());
+            flood.add(record);
             return;
         }
 
@@ -79,7 +79,9 @@ impl Log for Logger {
 
         let text = adapt_advice(&record.args().to_string());
         let line = self.reader.format_record(record.level(), &text);
-        if !write_record(&line) {
+        let flood = self.flood.get().and_then(Option::as_ref);
+        let is_kept = write_record(&line) || flood.is_some_and(|flood| flood.add_urgent(&line));
+        if !is_kept {
             self.lost_lines.fetch_add(1, Ordering::Relaxed);
         }
     }

@@ -4,7 +4,9 @@
 use super::ending_rules::{
     AbandonedDownload, AbandonedRequest, BackendRole, Breakage, CloseWith, Stall,
 };
-use super::{CONN_ABANDONED, ConnectionSide, ConnectionStage, ForwardedConnection};
+use super::{
+    CONN_ABANDONED, CONN_AWAITS_ANSWER, ConnectionSide, ConnectionStage, ForwardedConnection,
+};
 use crate::connection_log::{EndCause, EndedClient};
 use crate::engine::ForwardingEngine;
 use crate::pool::{BackendPool, PoolBackend};
@@ -80,7 +82,10 @@ impl ForwardedConnection {
         if self.is_broken() {
             self.note_breakage(self.survivor().other());
         }
-        self.note_end(EndCause::Idle);
+
+        let has_answered = self.backend.has_data_to_pass() || self.backend.has_peer_closed();
+        let is_backends_turn = self.has_flag(CONN_AWAITS_ANSWER) && !has_answered;
+        self.note_end(if is_backends_turn { EndCause::Unanswered } else { EndCause::Idle });
     }
 
     /// Asks the kernel why the survivor of a broken connection may take no data.

@@ -1,7 +1,7 @@
 //! Forwards the data and the FINs of an open connection, in both directions.
 
 use super::ending_rules::CloseWith;
-use super::{ConnectionSide, ForwardedConnection};
+use super::{CONN_AWAITS_ANSWER, ConnectionSide, ForwardedConnection};
 use crate::engine::ForwardingEngine;
 use crate::slab::SlabKey;
 use crate::transfer::{DEAD, FIN_SENT, ScratchBuffers, TransferStep};
@@ -113,6 +113,12 @@ impl ForwardingEngine {
         if bytes_read > 0 || self.scratch.bytes_sent > 0 || has_passed_fin {
             conn.last_active = self.now;
             conn.unacknowledged = None;
+        }
+
+        if transfer.bytes_from_backend > 0 {
+            conn.flags &= !CONN_AWAITS_ANSWER;
+        } else if transfer.bytes_from_client > 0 {
+            conn.flags |= CONN_AWAITS_ANSWER;
         }
 
         conn.traffic.bytes_from_client += transfer.bytes_from_client as u64;

@@ -74,6 +74,8 @@ const CONN_MUST_TUNE: u8 = 1 << 3;
 pub(crate) const CONN_ABANDONED: u8 = 1 << 4;
 /// The connection has asked for a backend before.
 const CONN_HAS_TRIED: u8 = 1 << 5;
+/// The last data came from the client.
+const CONN_AWAITS_ANSWER: u8 = 1 << 6;
 
 /// How often backends that refuse or time out are tried again, as with HAProxy's `retries`. So
 /// clients wait through a restart.
