@@ -353,10 +353,23 @@ fn a_backend_that_only_listens_between_its_jobs_gets_all_of_them() {
 /// One after the other, their retries would take minutes.
 #[test]
 #[needs(Namespaces)]
-fn the_clients_of_a_dead_backend_do_not_wait_for_each_other() {
+fn the_clients_of_a_backend_that_stays_closed_do_not_wait_for_each_other() {
+    lab::sh("ip link set lo up");
+    assert_all_jobs_are_reset(unused_address());
+}
+
+#[test]
+#[needs(Namespaces)]
+fn the_clients_of_a_machine_that_is_off_do_not_wait_for_each_other() {
+    lab::sh("ip link set lo up");
+    let (address, _silent) = silent_address();
+    assert_all_jobs_are_reset(address);
+}
+
+fn assert_all_jobs_are_reset(backend: SocketAddr) {
     const JOBS: u64 = 60;
     let printer = Printer::start(|options| {
-        options.config.balancers[0].backends[0].target = BackendTarget::Address(unused_address());
+        options.config.balancers[0].backends[0].target = BackendTarget::Address(backend);
     });
     let _clients: Vec<_> = (0..JOBS).map(|_| send_job()).collect();
     printer.rig.until("all are reset", |status| status.no_backend == JOBS);
@@ -365,21 +378,17 @@ fn the_clients_of_a_dead_backend_do_not_wait_for_each_other() {
 /// As with HAProxy, a refusal only costs the retries of the client whose turn it is.
 #[test]
 #[needs(Namespaces)]
-fn a_backend_that_refuses_for_some_seconds_only_loses_one_job() {
-    const JOBS: usize = 6;
+fn a_client_that_retries_keeps_its_place() {
     lab::sh("ip link set lo up");
-    let (address, socket) = reserved_address();
     let printer = Printer::start(|options| {
-        options.config.balancers[0].backends[0].target = BackendTarget::Address(address);
+        options.config.balancers[0].backends[0].target = BackendTarget::Address(unused_address());
     });
-    let _clients: Vec<_> = (0..JOBS).map(|_| send_job()).collect();
+    let pause = printer.rig.stop();
+    let _clients = [send_job(), send_job(), send_job()];
+    drop(pause);
 
-    printer.rig.until("a job has used up its retries", |status| status.no_backend > 0);
-    socket.listen(8).expect("listen");
-    socket.set_read_timeout(Some(LONG)).expect("option");
-    assert_eq!(printer.rig.counters().no_backend, 1);
-    for _ in 1..JOBS {
-        let job = socket.accept().expect("the forwarder connects").0;
-        assert_receives(&mut with_timeouts(job.into()), JOB_BYTES, Ok(()));
-    }
+    printer.rig.until("the first job has used up its retries", |status| {
+        assert!(status.accepted <= 1 || status.no_backend > 0, "another job tries too: {status:?}");
+        status.no_backend > 0
+    });
 }
