@@ -138,7 +138,7 @@ fn holds(data: &[u8]) {
             PeerMessage::Heartbeat(beat) => voter.handle(VoterInput::Heartbeat(from, beat), now),
             PeerMessage::Voter(vote) => candidate.handle(CandidateInput::Message(from, vote), now),
             PeerMessage::Ack(ack) => candidate.handle(CandidateInput::Ack(from, ack), now),
-            PeerMessage::Facts(_) | PeerMessage::Clients(_) => {}
+            PeerMessage::Facts(_) | PeerMessage::Clients(_) | PeerMessage::Cordons(_) => {}
             PeerMessage::History(_) if choice & 2 == 0 => voter.handle(VoterInput::Saved, now),
             PeerMessage::History(_) => {
                 voter.handle(VoterInput::Disconnected(from.clone()), now);
