@@ -14,14 +14,14 @@ fn order(cordons: &mut Cordons, backend: BackendName, is_cordoned: bool, time: D
 
 #[test]
 fn an_order_outranks_those_that_its_node_knows_and_older_ones_that_it_has_missed() {
-    let (mut one, mut other) = (Cordons::default(), Cordons::default());
-    order(&mut one, name(1, None), true, SECOND * 1000);
-    order(&mut one, name(1, None), false, SECOND);
-    assert_eq!(one.backends(), [], "although the clock was set back");
+    let (mut one_node, mut other_node) = (Cordons::default(), Cordons::default());
+    order(&mut one_node, name(1, None), true, SECOND * 1000);
+    order(&mut one_node, name(1, None), false, SECOND);
+    assert_eq!(one_node.backends(), [], "although the clock was set back");
 
-    order(&mut other, name(1, None), true, SECOND * 1001);
-    assert!(one.merge(other.clone()) && !other.merge(one.clone()));
-    assert_eq!(one.backends(), [name(1, None)]);
+    order(&mut other_node, name(1, None), true, SECOND * 1001);
+    assert!(one_node.merge(other_node.clone()) && !other_node.merge(one_node.clone()));
+    assert_eq!(one_node.backends(), [name(1, None)]);
 }
 
 #[test]
@@ -57,9 +57,11 @@ impl World {
         }
     }
 
-    fn connect(&mut self, one: usize, other: usize) {
-        self.links.retain(|link| ![[one, other], [other, one]].contains(&[link.from, link.to]));
-        for (from, to) in [(one, other), (other, one)] {
+    fn connect(&mut self, one_node: usize, other_node: usize) {
+        self.links.retain(|link| {
+            ![[one_node, other_node], [other_node, one_node]].contains(&[link.from, link.to])
+        });
+        for (from, to) in [(one_node, other_node), (other_node, one_node)] {
             self.links.push(Link { from, to, messages: [self.nodes[from].clone()].into() });
         }
     }
