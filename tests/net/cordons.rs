@@ -126,6 +126,29 @@ fn a_standby_deploys_a_backend_for_all_nodes() {
 
 #[test]
 #[needs(Namespaces)]
+fn cordons_on_two_nodes_at_once_leave_a_backend() {
+    let lab = Lab::new();
+    let farm = Farm::start(&lab);
+    let cluster = Cluster::start_with(&lab, 3, false, |config| farm.configure(config, "1s"));
+    cluster.wait_settled();
+    cluster.nodes.iter().for_each(wait_for_backends);
+
+    // Each command has the answer of the other's node while it waits for this one.
+    cluster.nodes[2].signal_daemon(Signal::SIGSTOP);
+    let commands = [0, 1].map(|index| {
+        let mut command = lab::node::kube_vip();
+        command.args(["cordon", "--backend", &farm.ip(index), "-c"]);
+        cluster.nodes[index].host.spawn("cordon", command.arg(cluster.nodes[index].file()))
+    });
+
+    let successes = commands.iter().filter(|command| command.wait_exit(secs(30)).success()).count();
+    let output = commands[0].output() + &commands[1].output();
+    assert_eq!(successes, 1, "{output}");
+    assert_says(&output, "last working backend");
+}
+
+#[test]
+#[needs(Namespaces)]
 fn a_cordon_needs_no_quorum_and_outlasts_all_nodes() {
     let lab = Lab::new();
     let farm = Farm::start(&lab);
@@ -222,6 +245,28 @@ fn mistakes_are_refused_and_a_dead_backend_fails_the_uncordon() {
     node.reload_with(|text| text.replace(&format!("[{one}, "), "[")).expect("a valid file");
     node.wait_status_says("no load balancer has it any more");
     run(&node, &format!("uncordon --backend {one}"), 0);
+    assert_eq!(node.wait_status().backend_cordons, []);
+}
+
+#[test]
+#[needs(Namespaces)]
+fn the_number_of_cordons_is_limited_and_a_damaged_file_is_named() {
+    let lab = Lab::new();
+    let backends = Vec::from_iter((1000..1258).map(|port| format!("127.0.0.1:{port}")));
+    let node = start_single(&lab, |config| {
+        config.balancers.push(format!("{{name: web, listen: 'vip:80', backends: {backends:?}}}"));
+    });
+
+    for backend in &backends[..256] {
+        run(&node, &format!("cordon --backend {backend}"), 0);
+    }
+    let one_more = format!("cordon --backend {}", backends[256]);
+    assert_says(&run(&node, &one_more, 1), "256 backends are cordoned already");
+
+    node.stop(Signal::SIGTERM);
+    std::fs::write(node.state_dir().join("cordons"), "{").expect("the file can be written");
+    node.restart();
+    wait_until("the log warns", secs(20), || node.log().contains("cordons is damaged"));
     assert_eq!(node.wait_status().backend_cordons, []);
 }
 

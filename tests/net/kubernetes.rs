@@ -372,14 +372,15 @@ fn nodes_join_and_hold_addresses_without_a_vote() {
     let lab = Lab::new();
     let mut cluster = Kubernetes::start(&lab, 1);
     (2..=3).for_each(|n| cluster.join(lab.host(&format!("n{n}"))));
-    let lease = format!("lease: {LEASE}\n");
-    let mut nodes = cluster.pods(SERVICES, &lease);
+    let balancer = "{name: web, listen: 8099, backends: ['127.0.0.1:81', '127.0.0.1:82']}";
+    let settings = format!("lease: {LEASE}\nloadBalancers: [{balancer}]\n");
+    let mut nodes = cluster.pods(SERVICES, &settings);
     wait_voters(&nodes, &["n1", "n2", "n3"]);
     let watch = ArpWatch::start(&lab.host("client"), WEB);
 
     for n in 4..=6 {
         cluster.join(lab.host(&format!("n{n}")));
-        nodes.push(cluster.pod(&cluster.hosts[n - 1], SERVICES, &lease));
+        nodes.push(cluster.pod(&cluster.hosts[n - 1], SERVICES, &settings));
     }
     wait_voters(&nodes, &["n1", "n2", "n3", "n4", "n5"]);
     // Only the node without a vote has a Pod.
@@ -397,6 +398,11 @@ fn nodes_join_and_hold_addresses_without_a_vote() {
                 .stderr
                 .contains("give up its Lease")
     });
+
+    let cordon = |backend| nodes[5].run_command(&["cordon", "--backend", backend]);
+    assert_eq!(cordon("127.0.0.1:81").code, Some(0));
+    nodes[1].wait_status_says("127.0.0.1:81 was cordoned on n6");
+    assert!(cordon("127.0.0.1:82").stderr.contains("last working backend"));
 }
 
 /// A node that is the only voter could hold the VIP alone, also with a log from long ago.

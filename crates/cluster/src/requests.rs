@@ -5,7 +5,7 @@ use kube_vip_common::backend_name::BackendName;
 use kube_vip_common::encoding::read_if_known;
 use kube_vip_holds::{Router, RouterEntry, RouterProblem, Statement};
 use kube_vip_status::NodeReport;
-use kube_vip_status::cordons::survey::BackendSurvey;
+use kube_vip_status::cordons::survey::{BackendStep, BackendSurvey, Progress};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::net::IpAddr;
 
@@ -30,6 +30,13 @@ pub enum PeerRequest {
         name: BackendName,
         /// Those that are cordoned then lose their clients.
         close: bool,
+    },
+    /// Has a voter, which reaches all nodes, do a step of `cordon --backend` or `uncordon --backend`.
+    BackendStep {
+        /// The backend.
+        name: BackendName,
+        /// What to do.
+        step: BackendStep,
     },
 }
 
@@ -56,6 +63,8 @@ pub enum PeerResponse {
     RouterCounts(RouterCounts),
     /// Answers [`PeerRequest::SurveyBackends`].
     BackendSurvey(Box<BackendSurvey>),
+    /// Answers [`PeerRequest::BackendStep`].
+    BackendProgress(Progress),
 }
 
 /// What a node of a pair tells its partner.

@@ -4,7 +4,7 @@ use kube_vip_common::backend_name::BackendName;
 use kube_vip_common::encoding;
 use kube_vip_holds::NodeId;
 use kube_vip_status::Health;
-pub use kube_vip_status::cordons::survey::{Consent, Progress};
+pub use kube_vip_status::cordons::survey::{BackendStep, Consent, Progress};
 pub use kube_vip_status::explanation::DrillPlan;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -154,21 +154,6 @@ pub enum ControlCommand {
         /// What to do.
         step: BackendStep,
     },
-}
-
-/// The command line does the waiting, so that any number of commands can wait at once.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum BackendStep {
-    /// Take the backend out.
-    Cordon(Consent),
-    /// Ask whether it still has connections.
-    WatchDrain,
-    /// Reset its connections, and move its UDP sessions.
-    Close,
-    /// Lift its cordons.
-    Uncordon,
-    /// Ask whether it is up.
-    WatchReturn,
 }
 
 /// Why the daemon hasn't done what was asked, and what to do. Only people read it.

@@ -10,12 +10,17 @@ use kube_vip_status::cordons::Cordons;
 use kube_vip_sys::clock::wall_time;
 use kube_vip_sys::state_writer::StateWriter;
 use log::{info, warn};
+use smol::lock::Mutex;
 use std::cell::{Ref, RefCell};
 use std::path::Path;
 
 const FILE_NAME: &str = "cordons";
 
-pub(crate) struct SharedCordons(RefCell<Cordons>);
+pub(crate) struct SharedCordons {
+    orders: RefCell<Cordons>,
+    /// Held while this node decides about a cordon.
+    pub lock: Mutex<()>,
+}
 
 impl SharedCordons {
     /// Reads the file. If that is missing or damaged, only the peers know the cordons.
@@ -28,7 +33,7 @@ impl SharedCordons {
                 file.display()
             );
         }
-        Self(RefCell::new(saved.unwrap_or_default()))
+        Self { orders: RefCell::new(saved.unwrap_or_default()), lock: Mutex::new(()) }
     }
 
     /// Returns the cordoned backends for the forwarder, which starts before the node. Blocks.
@@ -39,19 +44,25 @@ impl SharedCordons {
     }
 
     pub(crate) fn get(&self) -> Ref<'_, Cordons> {
-        self.0.borrow()
+        self.orders.borrow()
     }
 
-    /// Cordons a backend on all nodes, or lifts its cordon.
-    pub(crate) fn order(&self, node: &Context, backend: BackendName, is_cordoned: bool) {
-        let order = self.get().make_order(backend, is_cordoned, node.me.clone(), wall_time());
+    /// Cordons a backend on all nodes, or lifts its cordon, for a command on `origin`.
+    pub(crate) fn order(
+        &self,
+        node: &Context,
+        origin: &NodeId,
+        backend: BackendName,
+        is_cordoned: bool,
+    ) {
+        let order = self.get().make_order(backend, is_cordoned, origin.clone(), wall_time());
         self.merge(node, order);
     }
 
     /// Applies, saves and passes on what is new in `orders`. Waits for nothing.
     pub(crate) fn merge(&self, node: &Context, orders: Cordons) {
         let before = self.get().backends();
-        if !self.0.borrow_mut().merge(orders) {
+        if !self.orders.borrow_mut().merge(orders) {
             return;
         }
 

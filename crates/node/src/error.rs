@@ -161,9 +161,12 @@ pub enum BackendError {
         "{0} is still cordoned as a part of {1}. `sudo kube-vip uncordon --backend {1}` lifts that"
     )]
     StillCordoned(BackendName, BackendName),
-    /// With the nodes that have a connection to each other node.
-    #[error("this node has no vote, and can't ask all nodes. Run the command on one of {0}")]
-    NoVote(String),
+    /// With the voters, which a node without a vote needs, because only they reach all nodes.
+    #[error("no node that votes has answered. Run the command on one of {0}")]
+    NoVoter(String),
+    /// With the refusal of the voter that has done the work.
+    #[error("{0}")]
+    Relayed(String),
 }
 
 /// A VIP can't move as ordered.

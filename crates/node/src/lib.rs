@@ -20,6 +20,7 @@
 //! | `core` | all decisions about VIPs. Pure |
 #![warn(missing_docs, unreachable_pub)]
 
+mod backend_commands; // `cordon --backend` and `uncordon --backend`
 mod clients; // lets a new holder tickle the clients of the last one
 mod context;
 mod cordons; // the backends that are taken out, on all nodes

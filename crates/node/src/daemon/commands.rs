@@ -7,7 +7,7 @@ use crate::daemon::Daemon;
 use crate::daemon::reload::to_one_line;
 use crate::error::{CommandError, HandoverError};
 use crate::spread::Spread;
-use crate::{Node, drill, report};
+use crate::{Node, backend_commands, drill, report};
 use kube_vip_cluster::consensus::{ClusterCommand, RecoveryAction};
 use kube_vip_common::text::{join_all, to_printable};
 use kube_vip_control::protocol::{ControlCommand, Reloaded, Reply};
@@ -120,7 +120,8 @@ impl Daemon {
                 self.run_alone(command, recover(&self.node, *is_promised)).await
             }
             ControlCommand::Backend { name, step } => {
-                return self.do_backend_step(name, *step).await.map(Reply::Progress);
+                self.check_not_stopping()?;
+                return backend_commands::run(&self.node, name, *step).await.map(Reply::Progress);
             }
             ControlCommand::Drain => self.drain_this_node().await,
             ControlCommand::AskAsClient { vip, port } => {
@@ -134,10 +135,15 @@ impl Daemon {
     /// Lets a command that changes something begin, unless another one runs or the node stops.
     fn lock_commands(&self) -> Result<MutexGuard<'_, ()>, CommandError> {
         let lock = self.command_lock.try_lock().ok_or(CommandError::Busy)?;
+        self.check_not_stopping()?;
+        Ok(lock)
+    }
+
+    fn check_not_stopping(&self) -> Result<(), CommandError> {
         if self.stopping.get() {
             return Err(CommandError::Stopping(self.node.me.clone()));
         }
-        Ok(lock)
+        Ok(())
     }
 
     /// Does the `work` of a command that changes something, and cancels it after its timeout.

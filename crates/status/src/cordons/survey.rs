@@ -8,6 +8,21 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+/// The command line does the waiting, so that any number of commands can wait at once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BackendStep {
+    /// Take the backend out.
+    Cordon(Consent),
+    /// Ask whether it still has connections.
+    WatchDrain,
+    /// Reset its connections, and move its UDP sessions.
+    Close,
+    /// Lift its cordons.
+    Uncordon,
+    /// Ask whether it is up.
+    WatchReturn,
+}
+
 /// What one node knows about the backends that a name stands for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -34,6 +49,9 @@ pub struct BackendSurvey {
     pub not_up_because: Option<String>,
     /// How long the slowest health check may take to find a working backend up, in seconds.
     pub rise_secs: u64,
+    /// The node is deciding about a cordon of its own, so this answer may be outdated at once.
+    #[serde(default)]
+    pub is_cordoning: bool,
 }
 
 /// How far a command has come.
