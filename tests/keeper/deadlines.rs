@@ -130,7 +130,7 @@ fn timed_thousands_of_services_neither_interrupt_nor_delay_configured_addresses(
     let all = [VIP, OTHER].into_iter().chain(services.iter().copied());
     let mut places: Vec<_> = all.map(|address| interface_address("eth0", address)).collect();
     for place in &mut places[2..] {
-        place.spread.is_service = true;
+        place.is_service = true;
     }
     let config = KeeperConfig { max_hold: patient(ms(190)), ..keeper_process::config_for(places) };
     let mut k = start_keeper_with(&host, &config, || {});

@@ -70,15 +70,6 @@ impl fmt::Display for SpreadPort {
     }
 }
 
-/// The ports of a VIP that all nodes serve.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SpreadPorts {
-    /// At most [`MAX_SPREAD_PORTS`].
-    pub ports: Vec<SpreadPort>,
-    /// The ports belong to a Kubernetes Service, so kube-proxy delivers their packets.
-    pub is_service: bool,
-}
-
 /// Returns the set that contains only the slot of a client, as the kernel computes it.
 pub fn slot_of(client: IpAddr) -> Slots {
     let hash = jhash::hash_address(client, HASH_SEED);

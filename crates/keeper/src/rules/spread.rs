@@ -65,7 +65,7 @@ pub(super) fn is_probe(ip: &Ip) -> Statement {
 /// Returns the table of a VIP, unless it has no `spread` or this node has no address there.
 pub fn table(served: &ServedVip, orders: &SpreadOrders) -> Option<Table> {
     let own = served.own?;
-    if served.spread.ports.is_empty() {
+    if served.spread.is_empty() {
         return None;
     }
 
@@ -95,7 +95,7 @@ pub fn build_table(
     let rules = Rules { ip, vip, own, others };
 
     let mut chains = vec![
-        rules.arriving(&served.spread.ports),
+        rules.arriving(&served.spread),
         rules.client(shared),
         rules.shared(shared),
         rules.too_big(),
@@ -105,7 +105,7 @@ pub fn build_table(
     ];
 
     // kube-proxy translates the ports of a Service.
-    if !served.spread.is_service {
+    if !served.is_service {
         chains.extend(rules.translations(can_serve));
         if vip.is_ipv6() {
             chains.extend(rules.replies());
@@ -124,7 +124,7 @@ pub(crate) fn build_last_table(served: &ServedVip, own: IpNet, can_serve: bool) 
 }
 
 fn build_sets(served: &ServedVip, ip: &Ip) -> Vec<Set> {
-    let ports = served.spread.ports.iter().map(|port| concat(&[&protocol_of(*port), &port.port]));
+    let ports = served.spread.iter().map(|port| concat(&[&protocol_of(*port), &port.port]));
     let names = served.interfaces.iter().map(|name| concat(&[&name.as_str()]));
     let unanswered = Set::new("unanswered", ip.addr_type.and(INET_SERVICE).and(MARK), []);
 

@@ -200,5 +200,5 @@ fn is_spread(serving: &Serving, connection: &ClientConnection) -> bool {
     let port = SpreadPort { port: connection.vip.port(), is_udp: false };
     serving
         .spread_vips()
-        .any(|served| served.address == connection.vip.ip() && served.spread.ports.contains(&port))
+        .any(|served| served.address == connection.vip.ip() && served.spread.contains(&port))
 }
