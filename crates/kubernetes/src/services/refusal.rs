@@ -30,6 +30,12 @@ pub enum Refusal {
     /// The requested address and the Service's `ipFamilies` contradict each other.
     #[error("the Service requests {}, but {} is not in its `ipFamilies`", .0, IpFamily::of(*.0))]
     OtherFamily(IpAddr),
+    /// The Service requests more than one address of this family from kube-vip's own pools.
+    #[error("a Service only gets one {0} address from the ranges in `services`: request only one")]
+    SeveralOfFamily(IpFamily),
+    /// The Service requests too many addresses outside of those pools.
+    #[error("a Service can request at most {max} addresses", max = super::allocation::MAX_REQUESTED_VIPS)]
+    TooManyRequests,
     /// No configured pool has the requested name.
     #[error("there is no pool {0}: add `{0}=RANGE` to `services` in kube-vip's configuration")]
     UnknownPool(String),

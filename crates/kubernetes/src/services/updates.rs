@@ -1,5 +1,8 @@
 //! Requests that write to Services, and texts for their owners.
 
+use super::allocation::ports::{
+    ASSURED_PORTS, MAX_ALL_EXTERNAL_PORTS, MAX_EXTERNAL_PORTS, MAX_FURTHER_PORTS, MAX_VIP_PORTS,
+};
 use super::{KubernetesService, ServiceLimit, ServiceUpdate};
 use crate::api::{ApiClient, ApiError, ApiRequest, ApiResponse, ObjectMeta, status};
 use kube_vip_common::text::join_all;
@@ -113,6 +116,15 @@ fn describe_limit(limit: &ServiceLimit) -> String {
              --daemonset`, each VIP follows its Pods"
                 .to_owned()
         }
+        ServiceLimit::TooManyPorts => format!(
+            "its last ports are closed: a VIP has at most {MAX_VIP_PORTS}, and all VIPs share \
+             {MAX_FURTHER_PORTS} beyond their first {ASSURED_PORTS}. Remove some ports"
+        ),
+        ServiceLimit::TooManyExternalPorts => format!(
+            "some of its ports are closed at the VIPs in its externalIPs: a Service opens at most \
+             {MAX_EXTERNAL_PORTS} there, and all Services together {MAX_ALL_EXTERNAL_PORTS}. Remove some \
+             ports or addresses"
+        ),
     }
 }
 

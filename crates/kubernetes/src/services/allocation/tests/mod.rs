@@ -1,5 +1,7 @@
 use super::*;
 
+mod fairness; // no Service harms an older one
+
 /// A cluster in which each status is written at once.
 struct TestCluster {
     inventory: ServiceInventory,
@@ -168,11 +170,7 @@ fn ip_family_policies() {
 fn a_requested_address_is_given_or_refused_with_the_reason() {
     for (spec, notes, expected) in [
         ("10.0.0.7", "", "10.0.0.7"),
-        (
-            "",
-            r#""kube-vip.io/loadbalancerIPs": "10.0.0.8,10.0.0.9, 10.0.0.8""#,
-            "10.0.0.8 10.0.0.9",
-        ),
+        ("", r#""kube-vip.io/loadbalancerIPs": "10.0.0.8, 10.0.0.8""#, "10.0.0.8"),
         ("10.0.0.7", r#""metallb.universe.tf/loadBalancerIPs": "10.0.0.8""#, "10.0.0.8"),
         ("10.0.0.7", r#""kube-vip.io/loadbalancerIPs": """#, "10.0.0.7"),
         (
