@@ -58,9 +58,9 @@ impl Setup {
     }
 
     /// Reads the VIPs of Services that the file allows.
-    fn read_service_vips(&self, list: VipList) -> Vec<InterfaceVip> {
-        let Some(extension) = &self.extension else { return Vec::new() };
-        extension.read_vips(&self.config, list).iter().map(node::keeper_vip).collect()
+    fn read_service_vips(&self, list: VipList) -> io::Result<Vec<InterfaceVip>> {
+        let Some(extension) = &self.extension else { return Ok(Vec::new()) };
+        Ok(extension.read_vips(&self.config, list)?.iter().map(node::keeper_vip).collect())
     }
 }
 
@@ -322,7 +322,7 @@ fn run_keeper(setup: Setup, ends: KeeperEnds, secret: &ExitSecret, daemon_pid: P
     let daemon = DaemonProcess { pid: daemon_pid, other_user: setup.config.user.is_some() };
 
     let mut first_config = node::keeper_config(&setup.config, &setup.inventory);
-    first_config.old_services = setup.read_service_vips(VipList::Saved);
+    first_config.old_services = setup.read_service_vips(VipList::Saved).unwrap_or_default();
 
     let Config { file, overrides, .. } = setup.config;
     let read_again =
@@ -444,7 +444,7 @@ fn read_keeper_config(
 
     let setup = Setup::new(resolved.config, Vec::new());
     let mut allowed = node::keeper_config(&setup.config, &setup.inventory);
-    allowed.vips.extend(setup.read_service_vips(VipList::Current));
+    allowed.listed_services = setup.read_service_vips(VipList::Current).ok();
     Some(allowed)
 }
 

@@ -650,6 +650,12 @@ fn a_change_that_has_not_reached_the_keeper_is_tried_again() {
     node.host.sh(&format!("rm {SERVICE_LIST} && mkdir {SERVICE_LIST}"));
     cluster.create(&service("b", &format!("loadBalancerIP: {LAST},"), &cluster.hosts[0], None));
     node.wait_for_log("can't apply the addresses of Kubernetes Services", MOVE);
+    node.wait_status_says("the update of the Services' VIPs and ports is off");
+
+    // The keeper can't read it either, which doesn't make it empty.
+    register_node(&cluster, "n4", "10.99.0.8");
+    node.wait_for_log("sending the Raft log to n4", MOVE);
+    assert!(node.host.has(WEB) && !node.log().contains("released"), "{}", node.log());
     node.host.sh(&format!("rmdir {SERVICE_LIST}"));
     wait_until("it has the new address", MOVE, || node.host.has(LAST));
 

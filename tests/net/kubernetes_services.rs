@@ -439,6 +439,11 @@ fn ports_at_a_copy_of_a_vip_stay_closed_for_a_restart_but_not_for_ever() {
     let node = start_with_saved_list(&host, "");
     node.wait_for_log("now holding", MOVE);
     assert!(read_set().contains(&format!("{FIRST} timeout 5m")), "{}", read_set());
+
+    // A reload says nothing about Services, and neither does the list of the last Pod.
+    node.reload_with(|text| text.replace(&VIP4.to_string(), "10.99.0.101")).expect("a valid file");
+    wait_until("it has the new VIP", MOVE, || host.has(Ipv4Addr::new(10, 99, 0, 101)));
+    assert!(read_set().contains(&format!("{FIRST} timeout 5m")), "{}", read_set());
 }
 
 #[test]

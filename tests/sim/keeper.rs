@@ -380,7 +380,7 @@ impl Keeper {
                 ToKeeper::Announce => self.rows.tell_all(KeeperInput::Announce, local),
                 ToKeeper::Ping => self.process.queue_report(FromKeeper::Pong),
                 ToKeeper::DelayStop(delay) => self.process.delay_exit(delay),
-                ToKeeper::Reload { .. } | ToKeeper::ReloadLists => {
+                ToKeeper::Reload { .. } | ToKeeper::ReloadLists | ToKeeper::ReloadServices(_) => {
                     self.process.queue_report(FromKeeper::Reloaded(Ok(())))
                 }
             }

@@ -57,6 +57,9 @@ pub enum ToKeeper {
     /// Like [`Self::Reload`], but read only the lists of Services and nodes that come from Kubernetes.
     /// The configuration file may have changes that nobody has asked to apply.
     ReloadLists,
+    /// Like [`Self::ReloadLists`], after the daemon has written the list of Services. Until the first of
+    /// these, that file may be a leftover.
+    ReloadServices(ServiceListOrigin),
     /// The daemon needs this much longer to stop, because it waits for clients, hooks or peers.
     DelayStop(Duration),
     /// Send a frame to the router of a pair, on the interface with this index.
@@ -68,6 +71,15 @@ pub enum ToKeeper {
     LeftVip(IpAddr, LeftVipOrder),
     /// The reply is [`FromKeeper::Pong`].
     Ping,
+}
+
+/// Where the daemon has got its list of Services from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ServiceListOrigin {
+    /// The state directory. Services may have been added since.
+    LastRun,
+    /// An API server, so the list is complete.
+    ApiServer,
 }
 
 /// What to do with an address that the Go program may have left.
@@ -326,6 +338,11 @@ pub enum KeeperReloadError {
         "the keeper process can't use the file: it has changed meanwhile, or can't be read in time (see the log)"
     )]
     InvalidFile,
+    /// The list of Services is missing or damaged.
+    #[error(
+        "the keeper process can't read the list of Services, which lies beside the control socket"
+    )]
+    UnreadableServices,
     /// Another keeper has locked this new VIP.
     #[error("another kube-vip process on this host has {0}")]
     OtherKeeper(IpAddr),

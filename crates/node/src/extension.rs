@@ -14,6 +14,7 @@ use kube_vip_keeper::{HoldSource, LeftVipVerdict};
 use kube_vip_status::{LeaseStatus, Obstacle, ServiceStatus};
 use kube_vip_sys::runtime::LocalFuture;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::IpAddr;
 use std::rc::Rc;
 
@@ -24,7 +25,10 @@ pub trait Extension {
 
     /// For the keeper: reads the VIPs that the daemon has written down, as far as `config` allows them.
     /// Blocks.
-    fn read_vips(&self, config: &Config, list: VipList) -> Vec<Vip>;
+    ///
+    /// # Errors
+    /// The list is missing or damaged.
+    fn read_vips(&self, config: &Config, list: VipList) -> io::Result<Vec<Vip>>;
 
     /// Starts its threads and tasks, before any task of the node has run.
     ///

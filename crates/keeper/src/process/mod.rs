@@ -20,6 +20,7 @@ use crate::family::PerFamily;
 use crate::host::Host;
 use crate::kernel::route::Route;
 use crate::locks::SharedLocks;
+use crate::messages::ServiceListOrigin;
 use crate::ownership::OwnershipRecord;
 use crate::worker::{Job, Outcome, Serving};
 use actions::FrameBudget;
@@ -104,7 +105,10 @@ pub struct Keeper {
 struct Reloads {
     read_config: ReadConfig,
     reader: Option<Reader>,
-    has_reloaded: bool,
+    /// Set while the `reader` works for a new list of Services.
+    announced_services: Option<ServiceListOrigin>,
+    /// Where the list of Services in use comes from. `None` until the daemon has written one.
+    services: Option<ServiceListOrigin>,
     /// When to try again to lock the VIPs that another keeper has.
     lock_retry_at: Option<Instant>,
 }

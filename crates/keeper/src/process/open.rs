@@ -96,7 +96,13 @@ impl Keeper {
         let lock_retry_at = lacks_a_lock.then(clock::now);
 
         Ok(Self {
-            reloads: Reloads { read_config, reader: None, has_reloaded: false, lock_retry_at },
+            reloads: Reloads {
+                read_config,
+                reader: None,
+                announced_services: None,
+                services: None,
+                lock_retry_at,
+            },
             locks: SharedLocks::new(locks),
             record: create_record(&config),
             rows: Vec::new(),

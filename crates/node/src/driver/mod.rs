@@ -199,7 +199,7 @@ impl Node {
             || old_config.lock_address != config.lock_address
     }
 
-    /// Sends [`ToKeeper::Reload`] or [`ToKeeper::ReloadLists`], and waits for the reply. The keeper
+    /// Sends [`ToKeeper::Reload`] or one of its relatives, and waits for the reply. The keeper
     /// reads the files itself, because it doesn't trust the daemon.
     ///
     /// The caller must hold the daemon's command lock, and must not give up waiting. A slow keeper
