@@ -399,6 +399,14 @@ fn nodes_join_and_hold_addresses_without_a_vote() {
                 .contains("give up its Lease")
     });
 
+    let printer = lab.host("printer");
+    printer.sh(&format!("ip address add {PRINTER}/24 dev eth0"));
+    cluster.create(&service("taken", &format!("loadBalancerIP: {PRINTER},"), last, None));
+    nodes[5].wait_status_says("another machine");
+    let (_, said) = nodes[5].status_text();
+    assert!(!said.contains("no vote yet"), "{said}");
+    assert_eq!(nodes[5].run_command(&["status", "--ready"]).code, Some(0));
+
     let cordon = |backend| nodes[5].run_command(&["cordon", "--backend", backend]);
     assert_eq!(cordon("127.0.0.1:81").code, Some(0));
     nodes[1].wait_status_says("127.0.0.1:81 was cordoned on n6");

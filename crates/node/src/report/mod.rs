@@ -124,6 +124,8 @@ fn add_cluster(status: &mut NodeStatus, node: &Node, cluster: &Cluster) {
         RaftRole::Joining
     } else if is_quiet {
         RaftRole::Quiet
+    } else if raft.role == RaftRole::Joining && cluster.consensus.is_permanent_learner() {
+        RaftRole::Follower
     } else {
         raft.role
     };
