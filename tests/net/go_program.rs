@@ -1,12 +1,14 @@
 //! The Pods of the Go program, with only the program replaced. They keep their own permissions.
 
+use kube_vip_keeper::kernel::route::{AddressChange, HostAddress, Route};
 use kube_vip_kubernetes::api::find_node_address;
+use kube_vip_sys::host::find_interface_index;
 use lab::kubernetes::{Kubernetes, service};
 use lab::net::{VIP4, VIP6};
 use lab::node::{assert_quiet, kube_vip};
 use lab::{Host, Lab, Process, never_within, secs, wait_until};
 use nix::sys::signal::Signal;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 
 const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/go-program.yaml");
 const NAMESPACE_FILE: &str = "/run/secrets/kubernetes.io/serviceaccount/namespace";
@@ -186,6 +188,27 @@ fn a_left_vip_stays_until_it_has_a_successor_or_no_api_server() {
     wait_until("the node gives up its VIP", secs(60), || !host.has(VIP4));
     leave_vip(host);
     wait_until("a useless address goes", secs(60), || !host.has(VIP4));
+}
+
+#[test]
+#[needs(Namespaces, Kubernetes)]
+fn a_vip_with_the_mark_of_a_newer_go_program_is_removed() {
+    let cluster = Kubernetes::start(&Lab::new(), 1);
+    let host = &cluster.hosts[0];
+    // Older versions of ip(8) can't set the protocol.
+    let added = host.enter(|| {
+        let index = find_interface_index("eth0").expect("the lab has made it");
+        let plain = HostAddress::ours(index, IpAddr::from(VIP4).into(), secs(0));
+        let left = HostAddress { proto: Some(77), valid_seconds: u32::MAX, ..plain };
+        Route::open()?.change(AddressChange::Add, &left)
+    });
+    added.expect("the address is free");
+    set_go_holder(&cluster, "n2", 600);
+
+    let flags =
+        format!("manager --controlplane --address {VIP4} --routingProtocol 77 --logFormat json");
+    let _pod = host.spawn("kube-vip", kube_vip().args(flags.split(' ')).env("vip_nodename", "n1"));
+    wait_until("it gives way to another machine", secs(60), || !host.has(VIP4));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Decides whether an address of this host is a VIP that the Go program kube-vip has left. Pure.
 //!
-//! Nothing marks such an address, so each one stays that the host may need for itself. The daemon
-//! decides when a left VIP goes.
+//! Before its version 1.3, nothing marks such an address. So each one stays that the host may need for
+//! itself. The daemon decides when a left VIP goes.
 
 use crate::kernel::route::HostAddress;
 use crate::ownership::may_be_vip;
@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 
 /// A lifetime of a year counts as forever. On 32-bit machines, the Go program asks for 68 years.
 const LASTING_SECONDS: u32 = 365 * 86400;
+
+/// Since version 1.3, the Go program gives its addresses this protocol number, unless it has another.
+const GO_ADDRESS_PROTO: u8 = 248;
 
 /// What an address is that another program has added in the place of a VIP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,13 +31,15 @@ pub enum LeftVipVerdict {
 }
 
 /// Returns the address that the Go program has left as `vip` on an interface. `addresses` are those
-/// of the VIP's IP version, in the kernel's order. The caller still has to look at the routes.
+/// of the VIP's IP version, in the kernel's order. `go_proto` is that program's `vip_routingprotocol`.
+/// The caller still has to look at the routes.
 ///
 /// # Errors
 /// Why no address may be removed.
 pub(crate) fn find_left_vip(
     vip: IpNet,
     interface_index: u32,
+    go_proto: Option<u8>,
     addresses: &[HostAddress],
 ) -> Result<HostAddress, LeftVipVerdict> {
     let is_foreign_copy =
@@ -47,7 +52,7 @@ pub(crate) fn find_left_vip(
         address.network == vip
             && address.interface_index == interface_index
             && address.valid_seconds >= LASTING_SECONDS
-            && address.proto.is_none()
+            && [None, Some(GO_ADDRESS_PROTO), go_proto].contains(&address.proto)
     };
     let left = addresses.iter().find(has_go_form).ok_or(LeftVipVerdict::OtherForm)?;
 
@@ -117,6 +122,8 @@ mod tests {
                 "arm" => address.valid_seconds = u32::MAX / 2,
                 "lo" => address.interface_index = 1,
                 "marked" => address.proto = Some(OUR_ADDRESS_PROTO),
+                "go" => address.proto = Some(248),
+                "configured" => address.proto = Some(77),
                 "held" => address = HostAddress::ours(ETH0, network, Duration::from_secs(5)),
                 _ => panic!("{text}"),
             }
@@ -131,6 +138,8 @@ mod tests {
             ("10.0.0.9/32", "10.0.0.9/32, 10.0.0.1/24", Removable),
             ("10.0.0.9/32", "10.0.0.1/32, 10.0.0.9/32", Removable),
             ("10.0.0.9/32", "10.0.0.1/24, 10.0.0.9/32 arm", Removable),
+            ("10.0.0.9/32", "10.0.0.1/24, 10.0.0.9/32 go", Removable),
+            ("10.0.0.9/32", "10.0.0.1/24, 10.0.0.9/32 configured", Removable),
             ("10.0.0.9/24", "10.0.0.1/24, 10.0.0.9/24 secondary", Removable),
             ("fd00::9/64", "fd00::9/64 deprecated, fd00::1/64", Removable),
             ("fd00::9/128", "fd00::9/128, fd00::1/128 dhcp", Removable),
@@ -146,7 +155,7 @@ mod tests {
             ("10.0.0.9/32", "10.0.0.1/24, 10.0.0.9/32 held", Unknown),
         ] {
             let all: Vec<_> = addresses.split(", ").map(parse_address).collect();
-            let verdict = find_left_vip(vip.parse().expect(vip), ETH0, &all).err();
+            let verdict = find_left_vip(vip.parse().expect(vip), ETH0, Some(77), &all).err();
             assert_eq!(verdict.unwrap_or(Removable), expected, "{vip} among {addresses}");
         }
     }

@@ -36,7 +36,7 @@ impl Keeper {
         let is_present = |form: &&IpNet| addresses.iter().any(|address| address.network == **form);
         let network = *forms.clone().find(is_present).or(forms.next_back()).ok_or(Unknown)?;
 
-        let address = find_left_vip(network, interface_index, &addresses)?;
+        let address = find_left_vip(network, interface_index, self.config.go_proto, &addresses)?;
         if is_route_source(vip).map_err(|_| Unknown)? {
             return Err(RouteSource);
         }

@@ -24,6 +24,8 @@ use std::time::Duration;
 /// The environment variable by which `manager` tells `start` how the Go program would have added
 /// the control plane's VIPs: `10.0.0.9/32,fd00::9/128`. A VIP may have several forms.
 pub const GO_VIPS_VARIABLE: &str = "KUBE_VIP_GO_VIPS";
+/// Like [`GO_VIPS_VARIABLE`], for the protocol number of these addresses.
+pub const GO_PROTO_VARIABLE: &str = "KUBE_VIP_GO_PROTO";
 
 /// How often to decide while an address is in the way.
 const DECISION_INTERVAL: Duration = Duration::from_millis(500);
@@ -36,6 +38,10 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) fn read_go_vips() -> Vec<IpNet> {
     let text = std::env::var(GO_VIPS_VARIABLE).unwrap_or_default();
     text.split(',').filter_map(|vip| vip.parse().ok()).collect()
+}
+
+pub(crate) fn read_go_proto() -> Option<u8> {
+    std::env::var(GO_PROTO_VARIABLE).ok()?.parse().ok()
 }
 
 /// The addresses that are in the way of a VIP.
@@ -98,14 +104,17 @@ impl LeftVips {
 
             for vip in blocked {
                 let address = self.get(vip);
-                if now() >= address.next_lookup {
+                let is_lookup_due = now() >= address.next_lookup;
+                if is_lookup_due {
                     self.look_up_use(node, vip).await;
-                } else if address.verdict() == Some(LeftVipVerdict::RouteSource) {
-                    continue;
                 }
 
                 let order = self.choose_order(node, leases, vip).await;
-                node.send_to_keeper(ToKeeper::LeftVip(vip, order));
+                let lacks_verdict =
+                    matches!(address.verdict(), None | Some(LeftVipVerdict::Unknown));
+                if is_lookup_due || lacks_verdict || order == LeftVipOrder::Remove {
+                    node.send_to_keeper(ToKeeper::LeftVip(vip, order));
+                }
             }
             runtime::sleep(DECISION_INTERVAL).await;
         }
