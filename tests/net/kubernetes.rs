@@ -482,6 +482,27 @@ fn wait_service_holder(nodes: &[Node]) -> usize {
 
 #[test]
 #[needs(Namespaces, Kubernetes)]
+fn a_node_that_gets_another_address_ends_and_rejoins() {
+    let (_cluster, nodes, _watch) = start_with_service(&Lab::new(), 3);
+    wait_voters(&nodes, &["n2", "n3", "n4"]);
+    let node = &nodes[0];
+
+    node.host.sh(&format!("ip address del {}/24 dev eth0", node.host.ip4()));
+    lab::never_within("it ends without another address", secs(15), || node.ended().then_some(()));
+    node.host.sh("ip address add 10.99.0.77/24 dev eth0; ip route add 10.96.0.0/16 dev eth0");
+    node.wait_for_log("has changed from", MOVE);
+    wait_until("it ends", MOVE, || node.ended());
+
+    node.restart();
+    wait_until("the others reach it there", MOVE, || {
+        let mut peers = nodes[1].wait_status().peers.into_iter();
+        peers.any(|peer| peer.is_reachable && peer.address.ip().to_string() == "10.99.0.77")
+    });
+    wait_voters(&nodes, &["n2", "n3", "n4"]);
+}
+
+#[test]
+#[needs(Namespaces, Kubernetes)]
 fn a_lease_is_the_third_vote_of_two_nodes() {
     let (cluster, nodes, watch) = start_with_service(&Lab::new(), 2);
     wait_voters(&nodes, &["n2", "n3"]);

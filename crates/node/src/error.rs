@@ -45,6 +45,9 @@ pub enum NodeError {
     /// The process that starts programs for the daemon has ended.
     #[error(transparent)]
     Launcher(#[from] LauncherEnded),
+    /// Only a new process can go on, for this reason. The daemon stops in order.
+    #[error("{0}, so kube-vip has to start again. A kubelet or systemd does that")]
+    NeedsRestart(String),
     /// A system call has failed.
     #[error(transparent)]
     Os(#[from] OsError),

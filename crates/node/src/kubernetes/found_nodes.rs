@@ -1,7 +1,8 @@
 //! Nodes that find each other through a Kubernetes cluster, instead of being listed in the
 //! configuration.
 
-use super::{StartError, listed_vips, new_api_client, next_inventory, receive_or_retry};
+use super::node_address::{self, choose_node_address};
+use super::{StartError, new_api_client, next_inventory, receive_or_retry};
 use crate::context::Context;
 use crate::daemon::Daemon;
 use crate::driver::peers;
@@ -9,19 +10,15 @@ use crate::error::ReloadError;
 use crate::inventory::{self, Inventory};
 use kube_vip_cluster::consensus::VoterChoice;
 use kube_vip_cluster::peers::PeerSockets;
-use kube_vip_common::ip_network::is_single_address;
 use kube_vip_common::text::join_first;
-use kube_vip_config::{ClusterNode, Config, Pool};
+use kube_vip_config::{ClusterNode, Config};
 use kube_vip_holds::NodeId;
 use kube_vip_keeper::{HoldSource, ToKeeper};
-use kube_vip_kubernetes::api::find_node_address;
 use kube_vip_kubernetes::api::thread_channel::{ThreadInbox, ThreadLink};
 use kube_vip_kubernetes::nodes::{
     FoundNodes, NodesEvent, NodesInput, NodesThreadSettings, OwnLog, Voters, start_nodes_thread,
 };
-use kube_vip_kubernetes::services::allowed_pools;
 use kube_vip_status::{NoConnectionKind, Obstacle, Part};
-use kube_vip_sys::host;
 use kube_vip_sys::ipc::Queue;
 use kube_vip_sys::runtime::{self, Notify};
 use log::{error, info, warn};
@@ -125,6 +122,7 @@ impl Registration {
         // otherwise.
         daemon.node.set_source_obstacle(HoldSource::Sessions, Some(Obstacle::GoProgram));
         runtime::spawn(self.clone().join(daemon.clone()));
+        runtime::spawn(node_address::restart_after_change(daemon.node.clone()));
         Ok(())
     }
 
@@ -247,41 +245,6 @@ async fn wait_until_may_register(node: &Context, inbox: &ThreadInbox<NodesEvent>
             }
         }
     }
-}
-
-/// Chooses the address at which peers reach this node: if possible the one that Kubernetes knows,
-/// which the DaemonSet puts into `$NODE_IP`, or else that of the last run.
-fn choose_node_address(config: &Config, found: &FoundNodes) -> Option<IpAddr> {
-    let listed = listed_vips(config);
-    let pools: Vec<_> = config.services.iter().flat_map(allowed_pools).collect();
-
-    if let Some(address) = read_host_ip(&pools).filter(|address| !listed.contains(address)) {
-        return Some(address);
-    }
-    if let Some(own) = found.nodes.get(config.local.id.as_str())
-        && host::list_addresses().contains(&own.address.ip())
-    {
-        return Some(own.address.ip());
-    }
-
-    // The network of Services is the last choice, because it may be a DMZ that not all nodes reach.
-    find_node_address(&listed).or_else(|| {
-        let pool = pools.iter().find(|pool| !pool.range.requested_only)?;
-        find_node_address(&[pool.range.first])
-    })
-}
-
-/// Returns `$NODE_IP` if this machine has it, unless the kubelet has mistaken the VIP of a Service
-/// for its own address.
-pub(super) fn read_host_ip(pools: &[Pool]) -> Option<IpAddr> {
-    let address: IpAddr = std::env::var("NODE_IP").ok()?.parse().ok()?;
-    let mut networks =
-        host::list_interfaces()?.into_iter().flat_map(|interface| interface.networks);
-    let network = networks.find(|network| network.addr() == address)?;
-
-    let is_vip =
-        is_single_address(network) && pools.iter().any(|pool| pool.range.contains(address));
-    (!is_vip).then_some(address)
 }
 
 /// Starts the thread that reads and writes the Kubernetes Secret in which the nodes register.

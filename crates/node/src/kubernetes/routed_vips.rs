@@ -3,7 +3,7 @@
 //! A direct route names the interface, as for a VLAN. Without one, the VIP is *far*: it is left to
 //! the nodes in its network, and only if there are none, this node tries its route to the VIP.
 
-use super::found_nodes::read_host_ip;
+use super::node_address::read_host_ip;
 use crate::context::Context;
 use kube_vip_config::Config;
 use kube_vip_keeper::kernel::route::{MainRoute, Route};
