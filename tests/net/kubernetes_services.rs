@@ -8,6 +8,8 @@ use lab::{Cluster, Host, LEASE, Lab, Node, NodeConfig, secs, wait_until};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::net::{Ipv4Addr, TcpStream};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::process::Command;
 
 const MOVE: std::time::Duration = secs(60);
@@ -460,6 +462,71 @@ fn a_vip_of_another_kube_vip_keeps_no_other_service_from_being_served() {
 
     drop(lock);
     wait_until("the first one is served too", MOVE, || has_address("10.99.0.200/"));
+}
+
+/// Starts a second kube-vip on the machine, with `vip` in its file.
+fn start_other_installation(host: &Host, vip: Ipv4Addr) -> Node {
+    let config = NodeConfig { id: "other".into(), ..NodeConfig::single(host) };
+    Node::start_file(host, &config, &write_config("other", &format!("vip: {vip}\nnodes: [other]")))
+}
+
+#[test]
+#[needs(Namespaces, Kubernetes)]
+fn no_service_gets_the_vip_of_another_installation_until_it_is_freed() {
+    let lab = Lab::new();
+    let mut cluster = Kubernetes::start(&lab, 1);
+    cluster.join(lab.host("n2"));
+    let other = start_other_installation(&cluster.hosts[0], FIRST);
+    wait_until("it has its VIP", MOVE, || cluster.hosts[0].has(FIRST));
+
+    let nodes = start_pods(&cluster, "services: 10.99.0.200-10.99.0.209");
+    cluster.create(&service("any", "default", "", 80));
+    wait_until("the Service gets the next", MOVE, || addresses(&cluster, "any") == "10.99.0.201");
+
+    // Only the worker returns, which has never seen the other installation.
+    other.stop(Signal::SIGTERM);
+    for node in &nodes {
+        node.stop(Signal::SIGTERM);
+    }
+    nodes[1].restart();
+    cluster.create(&service("picky", "default", &format!("loadBalancerIP: {FIRST},"), 80));
+    nodes[1].wait_for_log("belongs to a machine, to the control plane", MOVE);
+
+    cluster
+        .kubectl_ok(r#"-n kube-vip-nodes patch secret kube-vip -p {"data":{"other-vips":null}}"#);
+    wait_until("the Service has it", MOVE, || cluster.hosts[1].has(FIRST));
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_service_gives_way_to_the_file_of_another_installation_without_an_api_server() {
+    lab::node::use_program_with_kubernetes();
+    let host = Lab::new().host("n1");
+    let second = Ipv4Addr::new(10, 99, 0, 201);
+    let list = format!("{FIRST} fit 6:80\n{second} fit 6:80\n");
+    let state_dir = "/var/lib/kube-vip/n1";
+    std::fs::create_dir_all(state_dir).expect("it is the test's own");
+    std::fs::write(format!("{state_dir}/services"), &list).expect("it is writable");
+
+    // Any user can bind such a name.
+    let name = SocketAddr::from_abstract_name(format!("kube-vip/listed/{second}/1"));
+    let _forged = host.enter(|| UnixDatagram::bind_addr(&name?)).expect("the name is free");
+
+    let yaml = "services: 10.99.0.200-10.99.0.209\nnodes: [n1]\nkubeconfig: /dev/null";
+    let node = Node::start_file(&host, &NodeConfig::single(&host), &write_config("n1", yaml));
+    wait_until("the Services have their VIPs", MOVE, || host.has(FIRST) && host.has(second));
+
+    // The keeper's tables are named after the first VIP.
+    let other = start_other_installation(&host, FIRST);
+    node.wait_for_log(&format!("waits for the lock of {FIRST}"), MOVE);
+    wait_until("it ends", MOVE, || node.ended());
+    other.wait_for_log("now holding", MOVE);
+
+    other.stop(Signal::SIGTERM);
+    std::fs::write(format!("{state_dir}/services"), &list).expect("it is writable");
+    node.restart();
+    wait_until("the other Service has its VIP", MOVE, || host.has(second));
+    assert_eq!(node.wait_status().vips.len(), 1, "it remembers the other installation");
 }
 
 #[test]

@@ -448,6 +448,7 @@ fn name(message: &FromKeeper) -> (&'static str, u64) {
         FromKeeper::Reloaded(_) => return ("keeper read the table", 0),
         FromKeeper::ServicePorts { .. } => return ("keeper closes ports", QUIET),
         FromKeeper::LeftVip(..) => return ("keeper inspected an address", QUIET),
+        FromKeeper::BlocksOtherKeeper(_) => return ("keeper has to unlock an address", 0),
         FromKeeper::Pong => return ("keeper answers a ping", QUIET),
         FromKeeper::FenceWasClosed { .. } => return ("keeper renewed the fence late", 0),
         FromKeeper::Router(_) => return ("keeper heard a router", 0),

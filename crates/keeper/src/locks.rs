@@ -15,7 +15,7 @@ use crate::kernel::nft::syntax::LO;
 use kube_vip_sys::{host, tcp};
 use nix::errno::Errno;
 use nix::sys::socket::{self, AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -27,7 +27,7 @@ const LOCK_PORT: u16 = 4;
 /// Each kernel with IPv4 has this protocol, and sends nothing to its groups.
 const LOCK_PROTOCOL: SockProtocol = SockProtocol::NetlinkFIBLookup;
 /// Makes the kernel choose the ID of a netlink socket.
-const ANY_ID: u32 = 0;
+pub(crate) const ANY_ID: u32 = 0;
 /// Beyond this many VIPs, the port is enough, because the kernel looks at all other netlink locks
 /// whenever one is taken or released.
 const MAX_DOUBLE_LOCKS: usize = 1024;
@@ -157,7 +157,7 @@ fn lock_port(vip: IpAddr) -> io::Result<OwnedFd> {
 }
 
 /// Returns an IPv4 address as a number. IPv6 addresses get a hash, which differs within each /96.
-fn netlink_id(vip: IpAddr) -> u32 {
+pub(crate) fn netlink_id(vip: IpAddr) -> u32 {
     const ODD_FACTOR: u32 = 0x9e37_79b1;
 
     let bits = match vip {
@@ -171,7 +171,7 @@ fn netlink_id(vip: IpAddr) -> u32 {
 /// Fails with EADDRINUSE if another keeper has the lock.
 fn lock_by_netlink(id: u32) -> nix::Result<OwnedFd> {
     match bind_netlink(id, id) {
-        Err(Errno::EADDRINUSE) if !has_socket_in_groups(id) => {}
+        Err(Errno::EADDRINUSE) if !list_netlink_groups().contains(&id) => {}
         result => return result,
     }
 
@@ -179,21 +179,23 @@ fn lock_by_netlink(id: u32) -> nix::Result<OwnedFd> {
     bind_netlink(id, id).or_else(|_| bind_netlink(ANY_ID, id))
 }
 
-fn bind_netlink(id: u32, groups: u32) -> nix::Result<OwnedFd> {
+pub(crate) fn bind_netlink(id: u32, groups: u32) -> nix::Result<OwnedFd> {
     let flags = SockFlag::SOCK_CLOEXEC;
     let fd = socket::socket(AddressFamily::Netlink, SockType::Raw, flags, LOCK_PROTOCOL)?;
     socket::bind(fd.as_raw_fd(), &NetlinkAddr::new(id, groups))?;
     Ok(fd)
 }
 
-fn has_socket_in_groups(groups: u32) -> bool {
+/// Returns the groups of each netlink socket with the protocol of the locks.
+pub(crate) fn list_netlink_groups() -> BTreeSet<u32> {
     let protocol = (LOCK_PROTOCOL as i32).to_string();
-    let groups = format!("{groups:08x}");
 
     // The columns begin with the socket's address in the kernel, its protocol, ID and groups.
     let table = host::read_proc("thread-self/net/netlink").unwrap_or_default();
-    table.lines().any(|line| {
+    let read_groups = |line: &str| {
         let column = |index| line.split_whitespace().nth(index);
-        column(1) == Some(&protocol) && column(3) == Some(&groups)
-    })
+        let groups = u32::from_str_radix(column(3)?, 16).ok()?;
+        (column(1)? == protocol).then_some(groups)
+    };
+    table.lines().filter_map(read_groups).collect()
 }

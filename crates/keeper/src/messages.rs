@@ -173,6 +173,9 @@ pub enum FromKeeper {
     Router(RouterReply),
     /// Reply to [`ToKeeper::LeftVip`]: what the address was when the order arrived.
     LeftVip(IpAddr, LeftVipVerdict),
+    /// Another keeper needs this former VIP of a Service. This one can only unlock it by ending, because
+    /// its tables are named after it.
+    BlocksOtherKeeper(IpAddr),
     /// Reply to [`ToKeeper::Ping`].
     Pong,
 }

@@ -58,6 +58,9 @@ pub trait Extension {
     /// Returns the VIPs that this node only reaches through a router, or not at all.
     fn far_vips(&self) -> BTreeSet<IpAddr>;
 
+    /// Returns the VIPs of other installations on this machine, which no Service gets.
+    fn other_vips(&self) -> BTreeSet<IpAddr>;
+
     /// Returns the Services that have a VIP.
     fn services(&self, vip: IpAddr) -> Vec<ServiceStatus>;
 

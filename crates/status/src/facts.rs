@@ -45,6 +45,9 @@ pub struct NodeFacts {
     /// False for a build without `cordon --backend`.
     #[serde(default)]
     pub knows_backend_cordons: bool,
+    /// The VIPs of other installations on the node's machine, which no Service gets.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub other_vips: BTreeSet<IpAddr>,
 }
 
 impl NodeFacts {

@@ -20,6 +20,7 @@ use crate::family::PerFamily;
 use crate::host::Host;
 use crate::kernel::route::Route;
 use crate::locks::SharedLocks;
+use crate::marks::VipMarks;
 use crate::messages::ServiceListOrigin;
 use crate::ownership::OwnershipRecord;
 use crate::worker::{Job, Outcome, Serving};
@@ -80,6 +81,7 @@ pub struct Keeper {
     config: KeeperConfig,
     reloads: Reloads,
     locks: SharedLocks,
+    marks: VipMarks,
     record: Option<OwnershipRecord>,
     /// Sorted by VIP.
     rows: Vec<VipRow>,

@@ -77,6 +77,7 @@ impl Keeper {
 
         let mut keeper = Self::from_parts(config, secret, read_config, locks, host, frames)
             .map_err(failed_to("open the keeper's descriptors"))?;
+        keeper.mark_vips_of_file();
         keeper.add_rows(&locked_vips);
         Ok(keeper)
     }
@@ -104,6 +105,7 @@ impl Keeper {
                 lock_retry_at,
             },
             locks: SharedLocks::new(locks),
+            marks: Default::default(),
             record: create_record(&config),
             rows: Vec::new(),
             lifecycle: Default::default(),

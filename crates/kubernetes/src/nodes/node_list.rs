@@ -3,11 +3,12 @@
 use kube_vip_common::secret::{self, ClusterSecret};
 use kube_vip_holds::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 const SECRET_KEY: &str = "secret";
 const BOOTSTRAP_KEY: &str = "bootstrap";
 const VOTERS_KEY: &str = "voters";
+const OTHER_VIPS_KEY: &str = "other-vips";
 /// Comes before the name of a node.
 const NODE_PREFIX: &str = "node.";
 /// The words that may come after the address of a node.
@@ -69,6 +70,9 @@ pub struct FoundNodes {
     pub voters: Voters,
     /// The secrets by which the nodes recognize each other.
     pub secrets: Vec<ClusterSecret>,
+    /// The VIPs that any node has seen in the file of another installation. Only an administrator
+    /// removes them.
+    pub other_vips: BTreeSet<IpAddr>,
 }
 
 impl FoundNodes {
@@ -96,6 +100,9 @@ impl FoundNodes {
         {
             found.secrets = secrets;
         }
+        if let Some(text) = data.get(OTHER_VIPS_KEY) {
+            found.other_vips = text.split_whitespace().filter_map(|vip| vip.parse().ok()).collect();
+        }
         found
     }
 
@@ -115,6 +122,10 @@ impl FoundNodes {
         if !self.secrets.is_empty() {
             let lines: Vec<String> = self.secrets.iter().map(ClusterSecret::to_hex).collect();
             data.insert(SECRET_KEY.to_owned(), lines.join("\n"));
+        }
+        if !self.other_vips.is_empty() {
+            let lines: Vec<String> = self.other_vips.iter().map(IpAddr::to_string).collect();
+            data.insert(OTHER_VIPS_KEY.to_owned(), lines.join("\n"));
         }
         data
     }

@@ -124,11 +124,15 @@ mod tests {
                 };
                 FoundNodes {
                     nodes: [("n1".to_owned(), node)].into(),
+                    other_vips: Default::default(),
                     bootstrap: Some(0xabc),
                     voters: Voters { index: 12, names: ["n1", "n2"].map(str::to_owned).into() },
                     secrets: vec![ClusterSecret::new([1; 32]), ClusterSecret::new([2; 32])],
                 }
             });
+        let other_vips = ["10.0.0.9", "fd00::9"].map(|vip| vip.parse().expect(vip)).into();
+        let with_other_vips = FoundNodes { other_vips, ..samples[0].clone() };
+        let samples = samples.into_iter().chain([with_other_vips]);
         let read = |text: &str| Some(FoundNodes::from_json(text));
         compatibility::check_text("state-nodes", samples, FoundNodes::to_json, read);
         compatibility::check_constant("state-cluster", authority_line(b"certificate").as_bytes());

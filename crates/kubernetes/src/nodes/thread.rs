@@ -22,7 +22,7 @@ use smol::future::FutureExt;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -73,6 +73,8 @@ pub enum NodesInput {
     Register,
     /// The new state of this node's Raft log.
     Log(OwnLog),
+    /// The VIPs that other installations have on this machine now.
+    OtherVips(BTreeSet<IpAddr>),
     /// This node has stopped voting, and ends. The answer is [`NodesEvent::Left`].
     Leave,
 }
@@ -102,6 +104,7 @@ struct Registry {
     machines: RefCell<Option<Machines>>,
 
     log: RefCell<OwnLog>,
+    other_vips: RefCell<BTreeSet<IpAddr>>,
     is_leaving: Cell<bool>,
     changed: Notify,
     problems: RefCell<Problems>,
@@ -162,6 +165,7 @@ pub fn start_nodes_thread(
             secret: RefCell::default(),
             machines: RefCell::default(),
             log: RefCell::default(),
+            other_vips: RefCell::default(),
             is_leaving: Cell::new(false),
             changed: Notify::default(),
             problems: RefCell::default(),
@@ -199,6 +203,7 @@ impl Registry {
                         runtime::spawn(self.clone().keep_registered());
                     }
                     NodesInput::Log(log) => *self.log.borrow_mut() = log,
+                    NodesInput::OtherVips(vips) => *self.other_vips.borrow_mut() = vips,
                     NodesInput::Leave => self.is_leaving.set(true),
                 }
             }
@@ -378,6 +383,7 @@ impl Registry {
             deleted: BTreeSet::new(),
             was_registered: false,
             last: FoundNodes::read(self.settings.state_writer.directory()),
+            other_vips: BTreeSet::new(),
         }
     }
 
@@ -446,6 +452,7 @@ impl Registry {
             writer.deleted.insert(writer.me.clone());
         }
         writer.log = self.log.borrow().clone();
+        writer.other_vips = self.other_vips.borrow().clone();
 
         // The writer only bootstraps after the Secret has been unchanged for some time. To forbid a
         // bootstrap, pretend that the Secret has just changed.

@@ -26,6 +26,7 @@ use kube_vip_common::secret::ClusterSecret;
 use kube_vip_holds::time_to_outlast;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::Duration;
 
 /// How long the first nodes wait for others before they bootstrap a cluster.
@@ -78,6 +79,8 @@ pub struct SecretWriter {
     pub was_registered: bool,
     /// What this node has found last. It is written again if somebody deletes the Secret.
     pub last: FoundNodes,
+    /// The VIPs that other installations have on this machine now.
+    pub other_vips: BTreeSet<IpAddr>,
 }
 
 /// The decision of [`SecretWriter::next_write`].
@@ -113,6 +116,7 @@ impl SecretWriter {
         let mut new = self.restore_if_deleted(found);
         self.update_entries(&mut new);
         self.update_voters(&mut new);
+        new.other_vips.extend(&self.other_vips);
         if new != *found {
             return NextWrite::Now(new);
         }
@@ -377,6 +381,7 @@ mod tests {
             },
             deleted: BTreeSet::new(),
             last: FoundNodes::default(),
+            other_vips: BTreeSet::new(),
         }
     }
 

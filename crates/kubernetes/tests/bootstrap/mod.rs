@@ -73,6 +73,7 @@ impl Node {
             deleted: BTreeSet::new(),
             was_registered: false,
             last: FoundNodes::default(),
+            other_vips: BTreeSet::new(),
         };
         let (view, grant) = ((0, 0), (None, 0));
         Self { writer, runs: false, is_dead: false, reaches_api: true, view, stale_until: 0, grant }

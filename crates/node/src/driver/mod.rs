@@ -538,6 +538,10 @@ impl Node {
                     extension.on_left_vip(vip, verdict);
                 }
             }
+            FromKeeper::BlocksOtherKeeper(vip) => {
+                let why = format!("another kube-vip on this machine waits for the lock of {vip}");
+                self.finish(Err(NodeError::NeedsRestart(why)));
+            }
             FromKeeper::Pong => self.keeper_pinged_at.set(None),
             FromKeeper::Stopping => self.finish(Ok(())),
             FromKeeper::Reloaded(result) => {

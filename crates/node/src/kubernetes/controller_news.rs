@@ -130,6 +130,14 @@ impl ControllerInformant {
                 self.node.update_obstacles();
             }
 
+            // Without an API server, the thread makes no new list.
+            let other_vips = self.kubernetes.list_other_vips(&self.node);
+            if other_vips.iter().any(|vip| self.kubernetes.service_vips.borrow().contains_key(vip))
+            {
+                self.kubernetes.list_outdated.notify();
+            }
+            controller.set_other_vips(other_vips);
+
             let peers =
                 self.node.inventory().peers.iter().map(|peer| peer.id.to_string()).collect();
             controller.set_nodes(self.service_capacity(), peers);
@@ -221,6 +229,8 @@ struct ControllerLink {
     /// `None` until the first message.
     capacity: Option<usize>,
     peers: Vec<String>,
+    /// `None` until the first message.
+    other_vips: Option<BTreeSet<IpAddr>>,
     is_allocator: bool,
     /// The text of each current problem, by the reason of its Kubernetes event.
     problems: BTreeMap<&'static str, String>,
@@ -235,6 +245,7 @@ impl ControllerLink {
             outbox,
             capacity: None,
             peers: Vec::new(),
+            other_vips: None,
             is_allocator: false,
             problems: BTreeMap::new(),
             held: BTreeSet::new(),
@@ -248,6 +259,13 @@ impl ControllerLink {
             self.outbox.push(ServiceControllerInput::Nodes(capacity, peers.clone()));
             self.capacity = Some(capacity);
             self.peers = peers;
+        }
+    }
+
+    fn set_other_vips(&mut self, vips: BTreeSet<IpAddr>) {
+        if self.other_vips.as_ref() != Some(&vips) {
+            self.outbox.push(ServiceControllerInput::OtherVips(vips.clone()));
+            self.other_vips = Some(vips);
         }
     }
 

@@ -41,6 +41,8 @@ pub(super) struct Registration {
     pub found: RefCell<FoundNodes>,
     /// To the thread that reads and writes the Secret.
     outbox: OnceCell<Queue<NodesInput>>,
+    /// The VIPs that other installations have on this machine, until there is an `outbox`.
+    other_vips: RefCell<BTreeSet<IpAddr>>,
     has_left: Notify,
 }
 
@@ -52,6 +54,7 @@ impl Registration {
             node_address: choose_node_address(config, &found),
             found: RefCell::new(found),
             outbox: OnceCell::new(),
+            other_vips: RefCell::default(),
             has_left: Notify::default(),
         }
     }
@@ -150,6 +153,7 @@ impl Registration {
         }
         drop(lock);
 
+        outbox.push(NodesInput::OtherVips(self.other_vips.take()));
         outbox.push(NodesInput::Register);
         self.outbox.get_or_init(|| outbox.clone());
         runtime::spawn(keep_reporting_log(node.context.clone(), outbox));
@@ -219,6 +223,14 @@ impl Registration {
         log_change(&old, &new);
         node.configure(node.config(), new);
         Ok(())
+    }
+
+    /// Has these VIPs of other installations added to the Secret, also after somebody removes them.
+    pub(super) fn set_other_vips(&self, vips: BTreeSet<IpAddr>) {
+        match self.outbox.get() {
+            Some(outbox) => outbox.push(NodesInput::OtherVips(vips)),
+            None => *self.other_vips.borrow_mut() = vips,
+        }
     }
 
     /// Tells the other nodes that they needn't wait for this one. It has stopped voting.

@@ -64,6 +64,12 @@ pub(crate) fn collect(node: &Node) -> NodeFacts {
         obstacles,
         partly_served,
         far_vips: node.parts.extension.iter().flat_map(|extension| extension.far_vips()).collect(),
+        other_vips: node
+            .parts
+            .extension
+            .iter()
+            .flat_map(|extension| extension.other_vips())
+            .collect(),
         working_balancers: node.health.borrow().working_balancers(),
         problems: list_problems(node).iter().map(|problem| problem.report(&node.me)).collect(),
         files: describe_files(node),

@@ -136,3 +136,16 @@ fn no_new_service_takes_an_address_a_port_or_a_rule_from_an_older_one() {
         }
     }
 }
+
+#[test]
+fn a_service_loses_the_vip_of_another_installation() {
+    let mut cluster = TestCluster::new("10.0.0.5-10.0.0.8", &[]);
+    cluster.add("x/a", "", "");
+    assert_eq!(cluster.add("x/b", "", &request("10.0.0.6")), "x/a: 10.0.0.5\nx/b: 10.0.0.6");
+
+    cluster.inventory.other_vips = ["10.0.0.5", "10.0.0.6", "10.0.0.7"].map(ip).into();
+    cluster.step();
+    assert!(cluster.plan.vips.is_empty(), "no node waits for the new status");
+    let refusal = Refusal::Reserved(ip("10.0.0.6"));
+    assert_eq!(cluster.settle(), format!("x/a: 10.0.0.8\nx/b:  ({refusal})"));
+}
