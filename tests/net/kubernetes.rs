@@ -488,7 +488,12 @@ fn a_node_that_gets_another_address_ends_and_rejoins() {
     let node = &nodes[0];
 
     node.host.sh(&format!("ip address del {}/24 dev eth0", node.host.ip4()));
-    lab::never_within("it ends without another address", secs(15), || node.ended().then_some(()));
+    node.host.sh("ip link add backup up type veth peer name modem; ip link set modem up");
+    node.host
+        .sh("ip address add 192.168.77.5/24 dev backup; ip route add default via 192.168.77.1");
+    lab::never_within("it moves to the backup", secs(15), || node.ended().then_some(()));
+
+    node.host.sh("ip link del backup");
     node.host.sh("ip address add 10.99.0.77/24 dev eth0; ip route add 10.96.0.0/16 dev eth0");
     node.wait_for_log("has changed from", MOVE);
     wait_until("it ends", MOVE, || node.ended());

@@ -9,7 +9,7 @@ use kube_vip_config::{Config, Pool};
 use kube_vip_kubernetes::api::find_node_address;
 use kube_vip_kubernetes::nodes::FoundNodes;
 use kube_vip_kubernetes::services::allowed_pools;
-use kube_vip_sys::host;
+use kube_vip_sys::host::{self, HostInterface};
 use kube_vip_sys::runtime::now;
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -58,6 +58,7 @@ pub(super) fn read_host_ip(pools: &[Pool]) -> Option<IpAddr> {
 /// it, so only a new process can rejoin the others.
 pub(super) async fn restart_after_change(node: Rc<Node>) {
     let old = node.inventory().local.address.ip();
+    let at_start = host::list_interfaces().unwrap_or_default();
     let mut gone_since = None;
     loop {
         sleep_roughly(CHECK_INTERVAL).await;
@@ -68,7 +69,8 @@ pub(super) async fn restart_after_change(node: Rc<Node>) {
 
         if now() >= *gone_since.get_or_insert_with(now) + MAX_ABSENCE
             && let Some(new) = choose_node_address(&node.config(), &FoundNodes::default())
-            && can_replace(&node, old, new)
+            && !is_vip(&node, new)
+            && is_successor(old, new, &at_start, &host::list_interfaces().unwrap_or_default())
         {
             let why = format!("this machine's address has changed from {old} to {new}");
             return node.finish(Err(NodeError::NeedsRestart(why)));
@@ -81,8 +83,27 @@ fn is_local(address: IpAddr) -> bool {
     host::source_address_for(address) == Some(address) || host::list_addresses().contains(&address)
 }
 
-/// Returns false for what a machine still has while its DHCP server is down.
-fn can_replace(node: &Node, old: IpAddr, new: IpAddr) -> bool {
+fn is_vip(node: &Node, address: IpAddr) -> bool {
+    let mut of_others = node.parts.extension.iter().flat_map(|extension| extension.other_vips());
+    node.inventory().vip(address).is_some() || of_others.any(|vip| vip == address)
+}
+
+/// Returns true if `new` has come in the place of `old`. What else a machine has during an outage of its
+/// switch or DHCP server may not reach the other nodes, and the new process would keep it for good.
+fn is_successor(
+    old: IpAddr,
+    new: IpAddr,
+    at_start: &[HostInterface],
+    now: &[HostInterface],
+) -> bool {
+    let find_interface = |interfaces: &[HostInterface], address: IpAddr| {
+        let has_it =
+            |interface: &&HostInterface| interface.networks.iter().any(|own| own.addr() == address);
+        interfaces.iter().find(has_it).map(|interface| interface.name.clone())
+    };
+
     let is_link_local = matches!(new, IpAddr::V4(new) if new.is_link_local());
-    new.is_ipv4() == old.is_ipv4() && !is_link_local && node.inventory().vip(new).is_none()
+    let is_fresh = find_interface(at_start, new).is_none();
+    let is_in_its_place = find_interface(now, new) == find_interface(at_start, old);
+    is_fresh && is_in_its_place && new.is_ipv4() == old.is_ipv4() && !is_link_local
 }
