@@ -530,6 +530,39 @@ fn a_service_gives_way_to_the_file_of_another_installation_without_an_api_server
 }
 
 #[test]
+#[needs(Namespaces)]
+fn listed_nodes_remember_what_another_has_seen_and_an_unused_lock_is_given_up() {
+    lab::node::use_program_with_kubernetes();
+    let lab = Lab::new();
+    let hosts = ["n1", "n2"].map(|name| lab.host(name));
+    let [one_ip, other_ip] = hosts.each_ref().map(Host::ip4);
+    let yaml = format!(
+        "services: {FIRST}\nkubeconfig: /dev/null\ntiebreaker: off\n\
+         nodes: [{{id: n1, address: {one_ip}}}, {{id: n2, address: {other_ip}}}]"
+    );
+    let nodes = hosts.each_ref().map(|host| {
+        let state_dir = format!("/var/lib/kube-vip/{}", host.name());
+        std::fs::create_dir_all(&state_dir).expect("it is the test's own");
+        std::fs::write(format!("{state_dir}/services"), format!("{FIRST} fit\n"))
+            .expect("it is writable");
+        Node::start_file(host, &NodeConfig::single(host), &write_config(host.name(), &yaml))
+    });
+    nodes[1].wait_for_log("connected to n1", MOVE);
+
+    let other = start_other_installation(&hosts[0], FIRST);
+    let read_file =
+        || std::fs::read_to_string("/var/lib/kube-vip/n2/other-vips").unwrap_or_default();
+    wait_until("n1 has to start again", MOVE, || nodes[0].ended());
+    nodes[0].restart();
+    wait_until("n2 has saved it", MOVE, || read_file() == format!("{FIRST}\n"));
+    nodes[1].wait_for_log("now have 0 addresses", MOVE);
+
+    other.stop(Signal::SIGTERM);
+    let _other = start_other_installation(&hosts[1], FIRST);
+    wait_until("n2 lets go of the lock", MOVE, || nodes[1].ended() && hosts[1].has(FIRST));
+}
+
+#[test]
 #[needs(Namespaces, TableOwners)]
 fn status_names_the_modules_while_the_kernel_refuses_to_close_ports() {
     let host = Lab::new().host("n1");

@@ -376,7 +376,7 @@ impl Keeper {
                     }
                     self.rows.tell(vip_of(address), KeeperInput::Order(order), local);
                 }
-                ToKeeper::Router(..) | ToKeeper::LeftVip(..) => {}
+                ToKeeper::Router(..) | ToKeeper::LeftVip(..) | ToKeeper::OtherKeeperNeeds(_) => {}
                 ToKeeper::Announce => self.rows.tell_all(KeeperInput::Announce, local),
                 ToKeeper::Ping => self.process.queue_report(FromKeeper::Pong),
                 ToKeeper::DelayStop(delay) => self.process.delay_exit(delay),

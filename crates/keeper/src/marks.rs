@@ -54,11 +54,6 @@ fn proof_groups(vip: IpAddr) -> u32 {
     !netlink_id(vip)
 }
 
-/// Returns true if a running keeper on this host has the VIP in its file.
-pub(crate) fn is_marked(vip: IpAddr) -> bool {
-    list_netlink_groups().contains(&proof_groups(vip))
-}
-
 /// Returns the VIPs in the files of all running keepers on this host. Needs no privileges.
 pub fn list_marked_vips() -> BTreeSet<IpAddr> {
     // The names of other sockets may be any bytes.

@@ -69,6 +69,9 @@ pub enum ToKeeper {
     /// An order for one of [`go_vips`](crate::KeeperConfig::go_vips). The reply is
     /// [`FromKeeper::LeftVip`].
     LeftVip(IpAddr, LeftVipOrder),
+    /// Another keeper on this host has this VIP in its file. The reply may be
+    /// [`FromKeeper::BlocksOtherKeeper`].
+    OtherKeeperNeeds(IpAddr),
     /// The reply is [`FromKeeper::Pong`].
     Ping,
 }
@@ -173,7 +176,7 @@ pub enum FromKeeper {
     Router(RouterReply),
     /// Reply to [`ToKeeper::LeftVip`]: what the address was when the order arrived.
     LeftVip(IpAddr, LeftVipVerdict),
-    /// Another keeper needs this former VIP of a Service. This one can only unlock it by ending, because
+    /// Another keeper needs a former VIP of this one, which can only unlock it by ending, because
     /// its tables are named after it.
     BlocksOtherKeeper(IpAddr),
     /// Reply to [`ToKeeper::Ping`].

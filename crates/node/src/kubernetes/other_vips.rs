@@ -5,7 +5,7 @@
 
 use super::{Kubernetes, listed_vips};
 use crate::context::{Context, sleep_roughly};
-use kube_vip_keeper::list_marked_vips;
+use kube_vip_keeper::{ToKeeper, list_marked_vips};
 use kube_vip_sys::{file, runtime};
 use log::info;
 use std::collections::BTreeSet;
@@ -22,6 +22,7 @@ impl Kubernetes {
     /// Returns all VIPs of other installations that this node knows of.
     pub(super) fn list_other_vips(&self, node: &Context) -> BTreeSet<IpAddr> {
         let mut vips = self.other_vips_here.borrow().clone();
+        vips.extend(&*self.saved_other_vips.borrow());
         vips.extend(node.core().peer_facts.values().flat_map(|facts| &facts.other_vips));
         if let Some(registration) = &self.registration {
             vips.extend(&registration.found.borrow().other_vips);
@@ -37,19 +38,32 @@ impl Kubernetes {
     }
 
     pub(super) async fn look_for_other_vips(&self, node: &Context) {
-        let config = node.config();
-        let own = listed_vips(&config);
-        let path = self.registration.is_none().then(|| config.state_dir.join(FILE_NAME));
-        let look = move || {
-            let mut vips = list_marked_vips();
-            vips.retain(|vip| !own.contains(vip));
-            match path {
-                Some(path) => merge_with_file(vips, &path),
-                None => vips,
-            }
-        };
-        let Ok(vips) = runtime::run_blocking(look).await else { return };
+        let Ok(mut marked) = runtime::run_blocking(list_marked_vips).await else { return };
+        let own = listed_vips(&node.config());
+        marked.retain(|vip| !own.contains(vip));
+        for &vip in &marked {
+            node.send_to_keeper(ToKeeper::OtherKeeperNeeds(vip));
+        }
+        self.set_other_vips_here(node, marked);
 
+        if self.registration.is_none() {
+            self.save_other_vips(node).await;
+        }
+    }
+
+    /// Adds the VIPs to the file that any node sees now. Those that are only remembered aren't passed on,
+    /// or they could never be freed.
+    async fn save_other_vips(&self, node: &Context) {
+        let mut seen = self.other_vips_here.borrow().clone();
+        seen.extend(node.core().peer_facts.values().flat_map(|facts| &facts.other_vips));
+
+        let path = node.config().state_dir.join(FILE_NAME);
+        if let Ok(saved) = runtime::run_blocking(move || merge_with_file(seen, &path)).await {
+            self.saved_other_vips.replace(saved);
+        }
+    }
+
+    fn set_other_vips_here(&self, node: &Context, vips: BTreeSet<IpAddr>) {
         let before = self.other_vips_here.replace(vips.clone());
         if vips == before {
             return;
