@@ -17,6 +17,9 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// If another controller overwrites a status, it is written again after this time.
 pub(crate) const STATUS_REWRITE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// A warning may quote an annotation, which can have 256 KiB.
+const MAX_WARNING_BYTES: usize = 2048;
+
 /// What an event tells the owner of an object.
 pub(crate) struct Notice {
     pub level: Level,
@@ -30,7 +33,8 @@ impl Notice {
         Self { level: Level::Info, reason, text }
     }
 
-    pub(crate) fn warning(reason: &'static str, text: String) -> Self {
+    pub(crate) fn warning(reason: &'static str, mut text: String) -> Self {
+        text.truncate(text.floor_char_boundary(MAX_WARNING_BYTES));
         Self { level: Level::Warn, reason, text }
     }
 }
