@@ -55,16 +55,18 @@ fn proof_groups(vip: IpAddr) -> u32 {
 }
 
 /// Returns the VIPs in the files of all running keepers on this host. Needs no privileges.
-pub fn list_marked_vips() -> BTreeSet<IpAddr> {
+///
+/// The marks of `known` VIPs need no proof. That saves listing the locks, which takes 10 ms for a thousand.
+pub fn list_marked_vips(known: &BTreeSet<IpAddr>) -> BTreeSet<IpAddr> {
     // The names of other sockets may be any bytes.
     let table = std::fs::read("/proc/thread-self/net/unix").unwrap_or_default();
     let parse = |line: &str| line.split_once(NAME_PREFIX)?.1.split_once('/')?.0.parse().ok();
     let mut vips: BTreeSet<IpAddr> =
         String::from_utf8_lossy(&table).lines().filter_map(parse).collect();
 
-    if !vips.is_empty() {
+    if !vips.is_subset(known) {
         let groups = list_netlink_groups();
-        vips.retain(|vip| groups.contains(&proof_groups(*vip)));
+        vips.retain(|vip| known.contains(vip) || groups.contains(&proof_groups(*vip)));
     }
     vips
 }

@@ -38,7 +38,12 @@ impl Kubernetes {
     }
 
     pub(super) async fn look_for_other_vips(&self, node: &Context) {
-        let Ok(mut marked) = runtime::run_blocking(list_marked_vips).await else { return };
+        let mut known = self.other_vips_here.borrow().clone();
+        known.extend(listed_vips(&node.config()));
+        let Ok(mut marked) = runtime::run_blocking(move || list_marked_vips(&known)).await else {
+            return;
+        };
+
         let own = listed_vips(&node.config());
         marked.retain(|vip| !own.contains(vip));
         for &vip in &marked {
