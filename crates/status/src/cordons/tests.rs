@@ -14,11 +14,13 @@ fn order(cordons: &mut Cordons, backend: BackendName, is_cordoned: bool, time: D
 
 #[test]
 fn an_order_outranks_those_that_its_node_knows_and_older_ones_that_it_has_missed() {
-    let (mut one_node, mut other_node) = (Cordons::default(), Cordons::default());
+    let mut one_node = Cordons::default();
     order(&mut one_node, name(1, None), true, SECOND * 1000);
     order(&mut one_node, name(1, None), false, SECOND);
     assert_eq!(one_node.backends(), [], "although the clock was set back");
 
+    // This node has missed both orders.
+    let mut other_node = Cordons::default();
     order(&mut other_node, name(1, None), true, SECOND * 1001);
     assert!(one_node.merge(other_node.clone()) && !other_node.merge(one_node.clone()));
     assert_eq!(one_node.backends(), [name(1, None)]);

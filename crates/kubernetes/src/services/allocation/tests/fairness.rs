@@ -117,15 +117,18 @@ fn no_new_service_takes_an_address_a_port_or_a_rule_from_an_older_one() {
         let mut cluster = TestCluster::new("10.0.0.200-10.0.0.219", &[]);
 
         for number in 0..8 {
-            let (assigned, vips) = (cluster.plan.assigned.clone(), cluster.plan.vips.clone());
+            let assigned_before = cluster.plan.assigned.clone();
+            let vips_before = cluster.plan.vips.clone();
             let key = format!("{}/{}-{number}", random.char('x'..='y'), random.lowercase());
             let (spec, notes) = make_random_service(&mut random);
             cluster.add(&key, &spec, &notes);
 
-            for (key, addresses) in assigned.iter().filter(|(_, addresses)| !addresses.is_empty()) {
+            for (key, addresses) in
+                assigned_before.iter().filter(|(_, addresses)| !addresses.is_empty())
+            {
                 assert_eq!(&cluster.plan.assigned[key], addresses, "seed {seed}");
             }
-            for (vip, before) in vips {
+            for (vip, before) in vips_before {
                 // A further entry for the same port would admit strangers.
                 let numbers = BTreeSet::from_iter(before.ports.iter().map(|open| open.port));
                 let mut after = cluster.plan.vips[&vip].ports.clone();
