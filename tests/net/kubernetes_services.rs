@@ -498,6 +498,35 @@ fn no_service_gets_the_vip_of_another_installation_until_it_is_freed() {
 }
 
 #[test]
+#[needs(Namespaces, Kubernetes)]
+fn the_holder_of_the_lease_learns_of_another_installation_on_a_standby() {
+    let lab = Lab::new();
+    let mut cluster = Kubernetes::start(&lab, 1);
+    cluster.join(lab.host("n2"));
+    let nodes = start_pods(&cluster, "services: 10.99.0.200-10.99.0.209\nelection: lease");
+    nodes[0].stop(Signal::SIGTERM);
+    cluster.create(&service("any", "default", "", 80));
+    wait_until("the worker has the first address", MOVE, || cluster.hosts[1].has(FIRST));
+
+    let other = start_other_installation(&cluster.hosts[0], FIRST);
+    other.wait_status();
+    nodes[0].restart();
+    wait_until("the Service gets the next", MOVE, || addresses(&cluster, "any") == "10.99.0.201");
+    other.wait_for_log("now holding", MOVE);
+
+    other.stop(Signal::SIGTERM);
+    for node in &nodes {
+        node.stop(Signal::SIGTERM);
+    }
+    nodes[1].restart();
+    cluster.create(&service("picky", "default", &format!("loadBalancerIP: {FIRST},"), 80));
+    nodes[1].wait_for_log("belongs to a machine, to the control plane", MOVE);
+
+    cluster.kubectl_ok("-n kube-system annotate lease plndr-svcs-lock kube-vip.io/other-vips-");
+    wait_until("the Service has it", MOVE, || cluster.hosts[1].has(FIRST));
+}
+
+#[test]
 #[needs(Namespaces)]
 fn a_service_gives_way_to_the_file_of_another_installation_without_an_api_server() {
     lab::node::use_program_with_kubernetes();

@@ -5,6 +5,7 @@
 use super::{FoundLease, LeaseRecord, LeaseVersion, VipNote};
 use kube_vip_holds::{Deadline, NodeId, REMOVAL_TIME, Reason, time_to_outlast, usable_part};
 use kube_vip_sys::clock::Instant;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -25,6 +26,9 @@ const GO_RELEASE_WAIT: Duration = Duration::from_secs(1);
 const CREATION_WAIT: Duration = Duration::from_secs(1);
 /// How long a node counts as connected after an answer.
 const CONTACT_TIME: Duration = Duration::from_secs(5);
+/// The least time between two writes of rule 7. Each costs the holder a renewal, and a holder may drop
+/// what it doesn't understand.
+const NOTE_INTERVAL: Duration = Duration::from_mins(1);
 
 /// How this node competes for a Lease.
 #[derive(Clone, Debug)]
@@ -160,6 +164,8 @@ pub(crate) struct LeaseClaim {
     read_at: Instant,
     /// The earliest time for the next write that names this node.
     renew_at: Instant,
+    /// The earliest time for the next write of rule 7.
+    note_at: Instant,
     answered_at: Option<Instant>,
     write_times: Vec<WriteTime>,
     /// The other process that had the VIPs, by the last change that this node has followed.
@@ -170,6 +176,8 @@ pub(crate) struct LeaseClaim {
     pub listed_vips: Vec<IpAddr>,
     /// For [`LeaseRecord::classes`].
     pub classes: Option<String>,
+    /// For [`LeaseRecord::other_vips`]: those on this machine.
+    pub other_vips: BTreeSet<IpAddr>,
 }
 
 impl LeaseClaim {
@@ -184,12 +192,14 @@ impl LeaseClaim {
             must_read: true,
             read_at: now,
             renew_at: now,
+            note_at: now,
             answered_at: None,
             write_times: Vec::new(),
             last_holder: None,
             other_wrote_at: now,
             listed_vips: Vec::new(),
             classes: None,
+            other_vips: BTreeSet::new(),
         }
     }
 
@@ -217,6 +227,11 @@ impl LeaseClaim {
     pub(crate) fn has_holder_of_other_classes(&self) -> bool {
         self.classes.is_some()
             && self.record_of_other_holder().is_some_and(|record| record.classes != self.classes)
+    }
+
+    /// Returns the VIPs of other installations that the newest record names.
+    pub(crate) fn recorded_other_vips(&self) -> impl Iterator<Item = IpAddr> {
+        self.seen.iter().flat_map(|seen| &seen.record.other_vips).copied()
     }
 
     /// Returns the record if another process of this program has the Lease. The Go program doesn't
@@ -261,6 +276,9 @@ impl LeaseClaim {
             return self.release(now, seen.clone(), wants);
         }
 
+        if self.should_note_other_vips(now, seen) {
+            return self.note_other_vips(seen.clone());
+        }
         if !self.should_claim(seen, wants) {
             return self.read_when_due(now);
         }
@@ -281,6 +299,23 @@ impl LeaseClaim {
         // Rule 2: a standby may take the Lease once the time for which it has seen the record
         // unchanged (`waited`) reaches the time that the record requires (`wait`).
         seen.waited >= seen.wait + extra_delay
+    }
+
+    /// Returns true if the holder's record lacks VIPs of this machine. Only a record that has just
+    /// changed is replaced, so that this neither endangers a hold nor delays a failover.
+    fn should_note_other_vips(&self, now: Instant, seen: &SeenLease) -> bool {
+        let Some(record) = self.record_of_other_holder() else { return false };
+        let is_fresh = seen.waited.is_zero();
+        is_fresh && now >= self.note_at && !self.other_vips.is_subset(&record.other_vips)
+    }
+
+    /// Starts a write of rule 7. It is no [`PendingWrite`], because the record doesn't become this node's.
+    fn note_other_vips(&mut self, seen: SeenLease) -> NextStep {
+        let SeenLease { version, mut record, .. } = seen;
+        record.other_vips.extend(&self.other_vips);
+
+        self.is_asking = true;
+        NextStep::Send(LeaseRequest::Write { expected: Some(version), record })
     }
 
     fn read_when_due(&mut self, now: Instant) -> NextStep {
@@ -360,6 +395,7 @@ impl LeaseClaim {
             addresses: vip_note,
             vips: self.listed_vips.clone(),
             classes: self.classes.clone(),
+            other_vips: &previous.other_vips | &self.other_vips,
         };
 
         // If the Lease doesn't name this process yet, this write takes the Lease over. Record the
@@ -411,10 +447,12 @@ impl LeaseClaim {
                 self.must_read = true;
                 self.read_at = now + retry_after.clamp(READ_PAUSE, RENEWAL_INTERVAL);
             }
-            // After a conflict, read what the other writer has written. `Written` without a pending
-            // write isn't expected, and a read is the safe reaction to that, too.
-            (LeaseResponse::Conflict, _) | (LeaseResponse::Written(_), None) => {
-                self.must_read = true
+            // After a conflict, read what the other writer has written.
+            (LeaseResponse::Conflict, _) => self.must_read = true,
+            // A write of rule 7. The next read finds a new version, and begins the wait again.
+            (LeaseResponse::Written(_), None) => {
+                self.must_read = true;
+                self.note_at = now + NOTE_INTERVAL;
             }
         }
     }

@@ -5,7 +5,7 @@ use super::{LeaseRequest, LeaseResponse, LeaseSettings, VipNote};
 use kube_vip_holds::{
     Deadline, Departure, Fitness, HoldEvent, HoldInput, Instant, NodeId, Reason, Release,
 };
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -130,6 +130,16 @@ impl LeaseHolds {
     /// Returns true if the holder is known to serve other Services than this node would.
     pub fn has_holder_of_other_classes(&self) -> bool {
         self.claim.has_holder_of_other_classes()
+    }
+
+    /// Sets the VIPs of other installations on this machine, which all nodes should learn of.
+    pub fn set_other_vips(&mut self, vips: BTreeSet<IpAddr>) {
+        self.claim.other_vips = vips;
+    }
+
+    /// Returns the VIPs of other installations that any node has written to the Lease.
+    pub fn other_vips(&self) -> BTreeSet<IpAddr> {
+        self.claim.recorded_other_vips().collect()
     }
 
     /// Processes the API server's answer to the last request.

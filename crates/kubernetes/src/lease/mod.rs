@@ -16,6 +16,8 @@
 //!    Its release counts for 1 s.
 //! 6. After a deletion, the others wait for the longest D while the holder writes the Lease again.
 //!    Only a node that has never seen one waits just 1 s, and then probes before it adds a VIP.
+//! 7. A standby may write the holder's record again, with more VIPs of other installations. That gives
+//!    nobody a hold, and all standbys count anew.
 //!
 //! **Why two nodes never hold at once.** B replaces version v, so nothing was written after v. Every
 //! hold therefore rests on a write that was sent before B first saw v. B has paused for D since then,

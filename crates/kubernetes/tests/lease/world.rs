@@ -5,6 +5,7 @@ use super::store::Store;
 use kube_vip_holds::Fitness;
 use kube_vip_kubernetes::lease::{LeaseRequest, LeaseResponse};
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 
 pub const MS: u64 = 1_000_000;
 const SEC: u64 = 1000 * MS;
@@ -287,6 +288,10 @@ impl World {
             // A deletion is only safe if the others see it.
             7 if self.one_in(3) && now > self.deleted_at + 120 * SEC => {
                 (self.store.lease, self.deleted_at) = (None, now)
+            }
+            8 if self.one_in(2) => {
+                let foreign = Ipv4Addr::from_bits(self.chance.u32(..)).into();
+                self.nodes[index].rules.set_other_vips([foreign].into());
             }
             _ => {
                 (0..3).for_each(|index| self.nodes[index].offer(now, Fitness::Fit));

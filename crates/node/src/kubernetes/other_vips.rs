@@ -1,7 +1,8 @@
 //! Keeps Services away from the VIPs of other installations, such as that of the control plane.
 //!
-//! A node sees those that keepers on its machine have marked. It tells its peers at once. And it keeps
-//! them for when their keeper is away: in the nodes' Secret, or without that in a file.
+//! A node sees those that keepers on its machine have marked. It tells its peers at once, or without peers
+//! writes them to the Lease of Services. And it keeps them for when their keeper is away: in the nodes'
+//! Secret, or without that in a file.
 
 use super::{Kubernetes, listed_vips};
 use crate::context::{Context, sleep_roughly};
@@ -24,6 +25,7 @@ impl Kubernetes {
         let mut vips = self.other_vips_here.borrow().clone();
         vips.extend(&*self.saved_other_vips.borrow());
         vips.extend(node.core().peer_facts.values().flat_map(|facts| &facts.other_vips));
+        vips.extend(self.leases.other_vips(self.services_source));
         if let Some(registration) = &self.registration {
             vips.extend(&registration.found.borrow().other_vips);
         }
@@ -76,6 +78,7 @@ impl Kubernetes {
         for vip in vips.difference(&before) {
             info!("{vip} belongs to another kube-vip on this machine, so no Service gets it");
         }
+        self.leases.set_other_vips(self.services_source, vips.clone());
         if let Some(registration) = &self.registration {
             registration.set_other_vips(vips);
         }
