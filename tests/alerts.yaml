@@ -107,7 +107,7 @@ tests:
   - {series: 'kube_vip_healthy{cluster="north",job="kube-vip",instance="n1"}', values: '1x30'}
   - {series: 'up{cluster="north",job="kube-vip",instance="n2"}', values: '0x30'}
   # Prometheus has never reached this one.
-  - {series: 'up{cluster="south",job="kube-vip",instance="s1"}', values: '0x30'}
+  - {series: 'up{cluster="south",job="edge/kube-vip-pods",instance="s1"}', values: '0x30'}
   # This one has a job with another name, which it shares with another program.
   - {series: 'up{cluster="west",job="pods",instance="w1"}', values: '1x9 0x20'}
   - {series: 'kube_vip_healthy{cluster="west",job="pods",instance="w1"}', values: '1x9 stale'}

@@ -4,9 +4,9 @@ groups:
 - name: kube-vip
   rules:
   - alert: KubeVipAllNodesDown
-    # A job with another name than kube-vip is only recognized for a day after its last answer.
+    # A job without kube-vip in its name is only recognized for a day after its last answer.
     expr: |
-      count by (cluster) (up{job="kube-vip"} or (up and on (job, instance) count_over_time(kube_vip_healthy[1d])))
+      count by (cluster) (up{job=~".*kube-vip.*"} or (up and on (job, instance) count_over_time(kube_vip_healthy[1d])))
         unless on (cluster) kube_vip_healthy
       or on () absent(kube_vip_healthy)
     for: 2m

@@ -95,6 +95,11 @@ by_one_binary() {
     on lone2 sh -c "echo 'a mistake' >>$config; echo '# mine' >>$unit"
     typed lone2 'kube-vip uninstall'
     on lone2 grep -q '# mine' /etc/kube-vip/kube-vip.service.old || fail 'an edited unit is lost'
+    on lone2 sh -c "install -m 640 -g kube-vip /dev/null /etc/kube-vip/token; touch $config.old /etc/kube-vip/secret.old"
+    typed lone2 '/tmp/old/kube-vip uninstall --purge'
+    has_printed lone2 'Kept /etc/kube-vip/token'
+    [[ $(on lone2 sh -c 'stat -c %n:%G /etc/kube-vip/*') == /etc/kube-vip/token:kube-vip ]] || fail 'purge has not left just the token'
+    on lone2 rm /etc/kube-vip/token
     typed lone2 '/tmp/old/kube-vip uninstall --purge'
     for name in "${nodes[@]}"; do is_as_before "$name" "${before[$name]}" 'install and uninstall'; done
     ok 'after uninstall --purge, both machines are as they were'
@@ -304,9 +309,43 @@ install_refused() {
     ok 'a taken port stops an upgrade if it is new'
 
     write_single refuse1 /tmp/bad.yaml 'statusPage: 8080'
+    is_refused refuse1 "$try" "can't listen on"
+    write_single refuse1 /tmp/bad.yaml 'interface: eht0'
+    is_refused refuse1 "$try" "eht0 doesn't exist"
+    for mistake in 'statusPage: 8080' 'interface: eht0' 'statusPage: 8081'; do
+        write_single refuse1 /tmp/bad.yaml "$mistake"
+        on refuse1 sh -c "cp /tmp/bad.yaml $config; systemctl restart kube-vip; $try" &>/dev/null || true
+        runs_build refuse1 new || fail "'$mistake' has stopped an upgrade, although it isn't new"
+        directory=/tmp/old typed refuse1 './kube-vip install -c config.yaml'
+    done
+    ok "a page's taken port and a missing interface stop an upgrade if they are new"
+
+    on refuse1 systemd-run --quiet systemd-socket-activate -l 127.0.0.1:8082 true
+    wait_for 'the port is taken' 10 on refuse1 grep -q :1F92 /proc/net/tcp
+    write_single refuse1 /tmp/bad.yaml 'loadBalancers: [{listen: vip:8082, backends: ["192.168.0.70:80"]}]'
+    typed refuse1 'kube-vip install -c /tmp/bad.yaml'
+    on refuse1 sed -i s/vip:8082/8082/ /tmp/bad.yaml
+    is_refused refuse1 'kube-vip install -c /tmp/bad.yaml' "can't listen on 127.0.0.1:8082"
+
+    on refuse1 mv "$config.old" "$config"
+    reload refuse1
+    on refuse1 sh -c "chgrp root $config"
+    wait_for 'status warns' 10 status_says refuse1 "couldn't start again with $config"
+    is_refused refuse1 'kube-vip reload' "sudo chgrp kube-vip $config"
+    ! grep -q Restart "$box_home/typed.refuse1" || fail 'reload advises a restart that would fail'
+    on refuse1 chgrp kube-vip "$config"
+    ok 'the old file can be moved back, and an unreadable one gets advice that works'
+
+    # A VIP that another kube-vip has locked is refused by the keeper alone.
+    write refuse1 /etc/other.yaml $'nodes: [two]\nvip: 192.168.0.101'
+    on refuse1 systemd-run --quiet --unit other /usr/local/bin/kube-vip start -c /etc/other.yaml
+    wait_for 'the other one runs' 20 on refuse1 kube-vip status --holder -c /etc/other.yaml &>/dev/null
+    write refuse1 /tmp/bad.yaml $'nodes: [one]\n'"vip: [$vip, 192.168.0.101]"
     pid=$(keeper refuse1)
-    ! on refuse1 kube-vip install -c /tmp/bad.yaml &>/dev/null && is refuse1 MainPID "$pid" || fail 'install has forced a refused change'
+    ! on refuse1 kube-vip install -c /tmp/bad.yaml &>"$box_home/typed.refuse1" && is refuse1 MainPID "$pid" || fail 'install has forced a refused change'
+    has_printed refuse1 'Putting the previous configuration back'
     on refuse1 cmp "$config" /tmp/old/config.yaml || fail 'the refused file is still in place'
+    on refuse1 systemctl stop other
     ok 'a change that the node refuses is taken back'
 
     for mistake in 81 82; do

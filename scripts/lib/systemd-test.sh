@@ -480,12 +480,12 @@ secret_replaced() {
 
     typed pi1 'kube-vip sample secret'
     new_secret=$(grep -xE '[0-9a-f]{64}' "$box_home/typed.pi1")
-    each with_sudo "tee -a $secret >/dev/null" "$new_secret"
+    each with_sudo "tee -a $secret >/dev/null" "$new_secret" ''
     each reload
     has_printed pi1 'the lists of secrets differ'
     settled 'a second secret'
 
-    each with_sudo "sed -i '\$!d' $secret"
+    each with_sudo "sed -Eni '/^[^#]*[0-9a-fA-F]{64}/h; \${g;p}' $secret"
     each reload
     ! on pi2 grep -q "$old_secret" "$secret" || fail 'pi2 still has the old secret'
 

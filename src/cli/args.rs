@@ -283,7 +283,7 @@ control_command! {
         /// only succeed if this node does its part, so that another one may stop. For a readiness probe
         #[argh(switch)]
         pub ready: bool,
-        /// the VIP. Not needed if there is only one
+        /// only print the holder of this VIP, as --holder does if there is only one
         #[argh(positional, arg_name = "address", from_str_fn(parse_vip))]
         pub vip: Option<IpAddr>,
     }

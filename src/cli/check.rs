@@ -1,5 +1,6 @@
 //! `check`: finds all problems of a configuration, without changing anything.
 
+use super::additions::find_port_problem;
 use super::args::{CheckArgs, default_config_path};
 use super::{ExitError, Failure, Outcome, ProgramExit, install, print};
 use kube_vip_balancer as balancer;
@@ -9,20 +10,17 @@ use kube_vip_cluster::peers::{PeerSockets, joining};
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::secret::ClusterSecret;
 use kube_vip_common::text::join_all;
-use kube_vip_config::{
-    self as config, BalancerConfig, CheckedFile, Config, HolderChoice, STATE_ROOT,
-};
+use kube_vip_config::{self as config, CheckedFile, Config, HolderChoice, STATE_ROOT};
 use kube_vip_control::socket;
 use kube_vip_keeper::find_foreign_vips;
 use kube_vip_preflight::{self as preflight, Runnable, SecretPlace, describe_conflict};
-use kube_vip_status::BalancerStatus;
 use kube_vip_sys::capabilities::{self, CapabilitySet};
 use kube_vip_sys::host;
 use kube_vip_sys::programs::{LauncherRights, ProgramLauncher};
 use kube_vip_sys::writers::quote_path;
 use nix::unistd::geteuid;
 use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -252,21 +250,6 @@ impl Findings<'_> {
             self.warn(&format!("{}: {reason}", config.remotes[index].id));
         }
     }
-}
-
-/// Returns why a load balancer can't open its port, unless one of the `running` ones has that.
-pub(super) fn find_port_problem(
-    wanted: &BalancerConfig,
-    config: &Config,
-    running: &[BalancerStatus],
-) -> Option<String> {
-    let port = format!(":{}", wanted.port);
-    if config.witness || running.iter().any(|own| own.listen.ends_with(&port)) {
-        return None;
-    }
-
-    let vips: Vec<IpAddr> = config.vips.iter().map(|vip| vip.address).collect();
-    balancer::find_listen_problem(wanted, &vips)
 }
 
 /// Returns the ports that this machine's DNS server needs in `redirect`, for the first VIP that lacks any.

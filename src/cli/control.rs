@@ -3,10 +3,13 @@
 
 use super::args::{DEFAULT_CONFIG_PATH, RecoverArgs, ReloadArgs, StatusArgs, default_config_path};
 use super::files::list_directory;
-use super::{ExitError, Failure, Outcome, ProgramExit, install, load_config, print, setup};
-use kube_vip_common::text::join_all;
+use super::{
+    ExitError, Failure, Outcome, ProgramExit, adapt_advice, advise, install, load_config, print,
+    setup, usage_error,
+};
+use kube_vip_common::text::{join_all, to_printable};
 use kube_vip_config::{Config, RUNTIME_DIR, ResolvedConfig, STATE_ROOT};
-use kube_vip_control::protocol::{ControlCommand, ControlRequest, OutputFormat, Reply};
+use kube_vip_control::protocol::{ControlCommand, ControlRequest, OutputFormat, Reloaded, Reply};
 use kube_vip_control::socket::{self, ControlError};
 use kube_vip_node::error::NodeChangeError;
 use kube_vip_preflight as preflight;
@@ -121,7 +124,7 @@ fn is_listed_as_listening(socket: &Path, table: &str) -> bool {
 pub(crate) fn send_command(file: Option<PathBuf>, command: ControlCommand) -> Outcome {
     let socket = find_socket(file.as_deref())?;
     let answer = socket::send_command(&socket, command)?;
-    Ok(print(&pod::adapt_advice(&answer)))
+    Ok(advise(&answer))
 }
 
 /// `node recover`: tells the running node to recover. If that node can't reach some others, the
@@ -150,6 +153,12 @@ pub(crate) fn recover(args: &RecoverArgs) -> Outcome {
 
 /// `status`: prints what the running node knows.
 pub(crate) fn show_status(args: &StatusArgs) -> Outcome {
+    if args.json && (args.ready || args.holder || args.vip.is_some()) {
+        return Err(usage_error(
+            "`status --json` shows all VIPs with their holders. Leave out the address, --holder and --ready",
+        ));
+    }
+
     let request = if args.ready {
         ControlRequest::Ready
     } else if args.holder || args.vip.is_some() {
@@ -160,7 +169,10 @@ pub(crate) fn show_status(args: &StatusArgs) -> Outcome {
 
     let socket = find_socket(args.config.as_deref())?;
     match socket::send_request(&socket, &request)? {
-        Reply::Status(status) => Ok(print_with_code(&status.text, status.health.exit_code())),
+        Reply::Status(status) => {
+            let text = if args.json { status.text } else { adapt_advice(&status.text) };
+            Ok(print_with_code(&text, status.health.exit_code()))
+        }
         Reply::Holder { node, is_this_node: true } => Ok(print(&node)),
         Reply::Holder { node, is_this_node: false } => {
             Ok(print_with_code(&node, EXIT_HELD_ELSEWHERE))
@@ -186,19 +198,25 @@ fn choose_format(args: &StatusArgs) -> OutputFormat {
 
 /// Prints `text`, and returns the exit `code` unless printing fails.
 fn print_with_code(text: &str, code: u8) -> ProgramExit {
-    match print(&pod::adapt_advice(text)) {
+    match print(text) {
         ProgramExit::Success => ProgramExit::from_code(code),
         exit => exit,
     }
 }
 
 /// Reloads the running node, and prints its reply, with the warnings on standard error.
-pub(super) fn send_reload(socket: &Path, fingerprint: Option<u64>) -> Outcome {
+fn send_reload(socket: &Path, fingerprint: Option<u64>) -> Outcome {
     let reloaded = socket::send_reload(socket, fingerprint)?;
     for warning in &reloaded.warnings {
         eprintln!("{warning}");
     }
-    Ok(print(&reloaded.summary))
+    Ok(print_reloaded(&reloaded))
+}
+
+/// Prints what a reload has changed.
+pub(super) fn print_reloaded(reloaded: &Reloaded) -> ProgramExit {
+    let details = reloaded.details.iter().map(|line| format!("\n  {}", to_printable(line)));
+    print(&(reloaded.summary.clone() + &String::from_iter(details)))
 }
 
 /// `reload`: checks the file, and then tells the running node to use it.
@@ -221,7 +239,7 @@ pub(crate) fn reload(args: &ReloadArgs) -> Outcome {
     if std::env::var_os("MAINPID").is_some() {
         return send_reload(&config.control_socket, Some(fingerprint));
     }
-    install::reload_and_judge(&config, fingerprint)
+    install::reload_and_judge(&config)
 }
 
 /// Returns the configuration file of the only node that runs on this machine.

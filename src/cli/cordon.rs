@@ -3,13 +3,12 @@
 
 use super::args::{CordonArgs, UncordonArgs};
 use super::control::{find_socket, send_command};
-use super::{ExitError, Failure, Outcome, ProgramExit, print, usage_error};
+use super::{ExitError, Failure, Outcome, ProgramExit, advise, usage_error};
 use kube_vip_common::backend_name::BackendName;
 use kube_vip_control::protocol::{
     BackendStep, Consent, ControlCommand, ControlRequest, Progress, Reply,
 };
 use kube_vip_control::socket::{self, ControlError};
-use kube_vip_sys::pod::adapt_advice;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -95,7 +94,7 @@ impl Backend {
 }
 
 fn show(progress: &Progress) -> ProgramExit {
-    print(&adapt_advice(&progress.text))
+    advise(&progress.text)
 }
 
 /// Shows the end of a wait. If that was in vain, fails with this `advice`.

@@ -23,7 +23,7 @@ const IMPORT_PROGRAM: &str = "kube-vip-import";
 /// `sample config`: prints a configuration to edit. Problems with the values from flags go to
 /// standard error.
 pub(crate) fn print_config(args: &SampleConfigArgs) -> Outcome {
-    let text = config::render_sample(&with_environment(args.flags()));
+    let text = config::render_sample(&with_environment(args.flags()))?;
     let exit = print(&text);
     config::check_text(Path::new("sample"), &text, &preflight::environment())?;
     Ok(exit)

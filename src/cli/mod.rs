@@ -1,5 +1,6 @@
 //! The command line.
 
+mod additions; // tries what a file adds to a running node
 mod args; // commands and flags, as argh parses them
 mod backoff; // spares the journal if the unit can't start
 mod check; // `check`
@@ -23,6 +24,8 @@ use kube_vip_control::protocol::ControlCommand;
 use kube_vip_keeper::{KeeperOpenError, KeeperOpenErrorKind};
 use kube_vip_preflight as preflight;
 use kube_vip_preflight::UntrustedFile;
+use kube_vip_sys::pod;
+use kube_vip_sys::writers::quote_path;
 use std::fmt::Display;
 use std::path::Path;
 use std::process::ExitCode;
@@ -76,7 +79,7 @@ pub fn main() -> ExitCode {
     let exit = run().unwrap_or_else(|failure| {
         // The problems of a configuration begin with their source, such as the name of the file.
         let prefix = if failure.is::<ConfigError>() { "" } else { "kube-vip: " };
-        eprintln!("{prefix}{}", kube_vip_sys::pod::adapt_advice(&failure.to_string()));
+        eprintln!("{prefix}{}", adapt_advice(&failure.to_string()));
         ProgramExit::for_failure(&failure)
     });
     ExitCode::from(exit as u8)
@@ -159,6 +162,33 @@ struct ExitError(ProgramExit, String);
 
 fn usage_error(reason: impl Display) -> Failure {
     ExitError(ProgramExit::Usage, format!("{reason}\n`kube-vip --help` lists all commands.")).into()
+}
+
+/// Returns the name by which `sudo` finds this program. That is the typed one, unless it is installed.
+fn own_command() -> String {
+    let typed = std::env::args().next().unwrap_or_default();
+    let needs_path = typed.starts_with("./") || (typed.contains('/') && !is_on_path());
+    if needs_path { quote_path(Path::new(&typed)) } else { "kube-vip".to_owned() }
+}
+
+fn is_on_path() -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    std::env::split_paths(&path).any(|directory| directory.join("kube-vip").is_file())
+}
+
+/// Makes the commands in a message work where this process runs.
+fn adapt_advice(text: &str) -> String {
+    let text = pod::adapt_advice(text);
+    // Only under sudo does this process know where that searches.
+    if std::env::var_os("SUDO_USER").is_none() || is_on_path() {
+        return text;
+    }
+    text.replace("sudo kube-vip ", &format!("sudo {} ", own_command()))
+}
+
+/// Prints a message that may have commands.
+fn advise(text: &str) -> ProgramExit {
+    print(&adapt_advice(text))
 }
 
 /// Prints to standard output. A closed pipe (`| head`) isn't reported.

@@ -130,9 +130,7 @@ fn choose_file<'a>(default: &'a Path, overrides: &ConfigOverrides) -> Option<&'a
 
 /// Loads the configuration, checks that this machine can run it, and starts the logger.
 fn prepare(args: &StartArgs, file: &Path) -> Result<Setup, Failure> {
-    preflight::check_file_owner(file)?;
-    let checked = config::check_file(file, &args.overrides())?;
-    let resolved = preflight::resolve_here(&checked)?;
+    let resolved = preflight::load_trusted::<Failure>(file, &args.overrides())?;
     socket::check_not_running(&resolved.config.control_socket)?;
     let Runnable { config, secrets, warnings } = preflight::check_machine(resolved, None)?;
     let setup = Setup::new(config, secrets);
@@ -308,8 +306,7 @@ fn read_trusted_programs(
     file: &Path,
     overrides: &ConfigOverrides,
 ) -> Option<Vec<(String, Vec<String>)>> {
-    preflight::check_file_owner(file).ok()?;
-    let config = preflight::load(file, overrides).ok()?.config;
+    let config = preflight::load_trusted::<Failure>(file, overrides).ok()?.config;
 
     let mut programs = config.programs_with_user();
     programs.retain(|(user, command)| preflight::find_replaceable_program(command, user).is_none());
@@ -422,11 +419,13 @@ fn read_keeper_config(
     source: &ConfigSource,
     overrides: &ConfigOverrides,
 ) -> Option<KeeperConfig> {
-    let checked = match source {
-        ConfigSource::Text(text) => config::check_text(file, text, overrides),
-        ConfigSource::File(_) => config::check_file(file, overrides),
+    let loaded = match source {
+        ConfigSource::Text(text) => config::check_text(file, text, overrides)
+            .and_then(|checked| preflight::resolve_here(&checked))
+            .map_err(Failure::from),
+        ConfigSource::File(_) => preflight::load_trusted(file, overrides),
     };
-    let resolved = match checked.and_then(|checked| preflight::resolve_here(&checked)) {
+    let resolved = match loaded {
         Ok(resolved) => resolved,
         Err(e) => {
             error!("can't apply the changed configuration: {e}. Keeping the current VIPs");

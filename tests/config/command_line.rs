@@ -37,6 +37,8 @@ fn usage_errors_end_with_64_and_help_with_0() {
         ("check config.yaml", "-c config.yaml"),
         ("sample", "manifest"),
         ("uninstall extra", "unexpected argument"),
+        ("status --json 10.0.0.9", "Leave out the address"),
+        ("status --json --holder", "Leave out the address"),
     ] {
         let (code, out, err) = run(&line.split_whitespace().collect::<Vec<_>>());
         assert_eq!((code, out.as_str()), (64, ""), "{line}: {err}");
@@ -78,6 +80,19 @@ fn guessed_node_commands_never_lead_to_recover() {
         let (code, _, err) = run(&["node", word, "pi2"]);
         assert!(code == 64 && err.contains("edit `nodes`") && !err.contains("recover"), "{err}");
     }
+}
+
+#[test]
+fn a_value_that_only_looks_like_a_list_is_refused() {
+    let sample = |value: &str| run(&["sample", "config", "--set", value]);
+
+    let (code, out, err) = sample("hooks.gained=[sh, -c, a: b: c]");
+    assert_eq!((code, out.as_str()), (78, ""), "{err}");
+    assert!(err.contains("isn't valid YAML"), "{err}");
+
+    assert_eq!(sample("hooks.gained=[sh, -c, 'a: b: c']").0, 0);
+    let (_, out, _) = sample("loadBalancers.backends=[fd00::1]:80,[fd00::2]");
+    assert!(out.contains("fd00::2"), "IPv6 addresses are no list: {out}");
 }
 
 #[test]

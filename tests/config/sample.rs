@@ -269,7 +269,7 @@ fn a_static_pod_with_flags_is_checked() {
 #[test]
 fn the_file_of_up_has_only_what_was_given() {
     let flags = [("vip", "192.168.0.100"), ("nodes", "pi1:192.168.0.1,pi2:192.168.0.2")];
-    let text = kube_vip_config::render_file(&overrides(&flags).values);
+    let text = kube_vip_config::render_file(&overrides(&flags).values).expect("valid values");
     assert_eq!(
         text.split_once('\n').expect("a comment comes first").1,
         "nodes:\n- {id: pi1, address: 192.168.0.1}\n- {id: pi2, address: 192.168.0.2}\nvip: 192.168.0.100\n"

@@ -95,21 +95,6 @@ fn a_reload_that_cannot_open_all_changes_nothing() {
 }
 
 #[test]
-fn a_port_that_only_changes_its_address_needs_a_restart() {
-    let port = free_port();
-    let rig = Rig::with(spec(vec![balancer(port, false, &[backend(echo)])]));
-    let problem = rig.ask(move |c| {
-        apply(c, vec![balancer(port, true, &[unused_address()])]).map_err(|e| e.to_string())
-    });
-    let problem = problem.expect_err("the wildcard has the port");
-    assert!(
-        problem.contains(&format!("the addresses of port {port} can't change while running")),
-        "{problem}"
-    );
-    echoes(&mut rig.connect());
-}
-
-#[test]
 fn the_wildcard_of_ipv4_gets_a_socket_of_ipv4() {
     let only_ipv4 =
         BalancerConfig { bind: BindAddress::AllIpv4, ..balancer(0, false, &[backend(echo)]) };
@@ -129,7 +114,7 @@ fn a_reload_does_not_pretend_to_close_a_port_to_ipv6() {
     let result = rig.ask(move |c| apply(c, vec![only_ipv4]).map_err(|e| e.to_string()));
 
     let problem = result.expect_err("the old socket has the port");
-    assert!(problem.contains("can't change while running"), "{problem}");
+    assert!(problem.contains("can't listen on 0.0.0.0:"), "{problem}");
     echoes(&mut rig.connect());
 }
 

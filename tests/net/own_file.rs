@@ -58,7 +58,10 @@ fn a_reload_changes_one_node_and_names_the_others() {
     nodes[1].wait_status_says("has changes that aren't applied yet");
     nodes[1].reload_with(|text| text).expect("applied");
     let said = reload_by_hand(&nodes[2], add_address);
-    assert!(said.trim().ends_with("was applied: vip"), "{said}");
+    assert!(
+        said.trim().ends_with(&format!("was applied: vip\n  added the VIP {SECOND}")),
+        "{said}"
+    );
     wait_until_content(&cluster);
     assert_eq!((cluster.holders(), pings.outages().len()), (vec![holder], 0));
 }
@@ -85,6 +88,52 @@ fn a_reload_needs_no_other_node_and_the_common_address_keeps_failing_over() {
     nodes[0].host.power_off();
     wait_until("another node has it", secs(30), || nodes[1..].iter().any(Node::has_vip));
     watch.assert_one_holder();
+}
+
+#[test]
+#[needs(Namespaces)]
+fn each_node_warns_while_a_file_would_stop_the_next_start_of_one() {
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| config.own_file = true);
+    cluster.wait_settled();
+    let [broken, observer, _] = &cluster.nodes[..] else { unreachable!("there are three") };
+    let secret = broken.file().with_extension("secret");
+    std::fs::copy(lab::node::SECRET_FILE, &secret).expect("writable");
+    let own_secret = |text: String| text.replace(lab::node::SECRET_FILE, &secret.to_string_lossy());
+    broken.reload_with(own_secret).expect("applied");
+
+    for (file, damage) in [
+        (&*secret, "truncate -s 0"),
+        (&*secret, "rm"),
+        (broken.file(), "echo 'laese: 3s' >>"),
+        (broken.file(), "rm"),
+    ] {
+        wait_until_content(&cluster);
+        let file = file.display();
+        lab::sh(&format!("cp -a {file} {file}.good; {damage} {file}"));
+
+        for node in [broken, observer] {
+            node.wait_status_says(&format!("couldn't start again with {file}"));
+            assert_eq!(node.status_text().0, 3);
+        }
+        lab::sh(&format!("mv {file}.good {file}"));
+    }
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_restored_backup_is_the_newest_file() {
+    let cluster = Cluster::start_with(&Lab::new(), 3, false, |config| config.own_file = true);
+    cluster.wait_settled();
+    let file = cluster.nodes[0].file().display();
+    lab::sh(&format!("cp {file} {file}.good; touch -d yesterday {file}.good"));
+    for node in &cluster.nodes {
+        node.reload_with(|text| text + "drainTimeout: 7s\n").expect("applied");
+    }
+
+    lab::wait_for_next_second();
+    lab::sh(&format!("cp -a {file}.good {file}"));
+    let said = cluster.nodes[0].run_command(&["reload"]).stdout;
+    assert!(said.contains("The newest is on n1,"), "{said}");
 }
 
 #[test]

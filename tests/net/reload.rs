@@ -407,6 +407,103 @@ fn a_reload_changes_nothing_if_the_file_is_edited_meanwhile() {
 
 #[test]
 #[needs(Namespaces)]
+fn a_file_that_the_keeper_refuses_closes_no_port_and_resets_no_client() {
+    let balancer = |backend: &str| {
+        format!("{{listen: vip:90, closeWhenDown: true, healthCheck: tcp, backends: [{backend}]}}")
+    };
+    let rig = Rig::start(&Lab::new(), |c, _, echo| c.balancers.push(balancer(echo)));
+    let open = connect(&rig.client, VIP4, 90).expect("it accepts");
+    echoes(&open).expect("it echoes");
+
+    let reload = rig.reload_until_the_keeper_is_asked();
+    let meanwhile = connect(&rig.client, VIP4, 90).expect("the old port is still open");
+    echoes(&meanwhile).expect("it echoes");
+    rig.write(|_, _, _| {});
+    rig.node.signal(Signal::SIGCONT);
+
+    assert!(!reload.wait_exit(secs(30)).success(), "{}", reload.output());
+    assert!(!rig.node.log().contains("removed from the configuration"), "{}", rig.node.log());
+}
+
+#[test]
+#[needs(Namespaces, Root)]
+fn the_keeper_refuses_a_file_that_others_can_change() {
+    let rig = Rig::start(&Lab::new(), |_, _, _| {});
+    let reload = rig.reload_until_the_keeper_is_asked();
+
+    lab::sh(&format!("chmod 666 {}", rig.node.file().display()));
+    rig.node.signal(Signal::SIGCONT);
+
+    assert!(!reload.wait_exit(secs(30)).success(), "{}", reload.output());
+    rig.node.wait_for_log("other users can change", secs(10));
+    wait_until("it holds the old VIP", secs(30), || rig.node.has_vip());
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_reload_names_its_changes_and_the_new_backends_that_are_down() {
+    let rig = Rig::web(&Lab::new());
+    let dead = format!("{}:1", rig.names[2].address().ip());
+    rig.write(|c, names, _| {
+        c.balancer("web", 80, true, &[names[1].clone(), names[2].clone(), dead.clone()]);
+        let check = "{tcp: true, interval: 100ms}";
+        let backends = format!("[{dead}, {}]", names[0]);
+        c.balancers.push(format!("{{listen: vip:81, healthCheck: {check}, backends: {backends}}}"));
+    });
+
+    let CommandOutput { success, stdout, stderr, .. } = rig.node.run_command(&["reload"]);
+    assert!(success, "{stderr}");
+    for line in [
+        format!("added the backend {} of web", rig.address(2)),
+        format!("removed the backend {} of web", rig.address(0)),
+        "added the load balancer port-81".to_owned(),
+    ] {
+        assert!(stdout.contains(&line), "{stdout}");
+    }
+    for balancer in ["web", "port-81"] {
+        let warning = format!("the new backend {dead} of {balancer} is down: connection refused");
+        assert!(stderr.contains(&warning), "{stderr}");
+    }
+    assert_eq!(stderr.matches("is down").count(), 2, "{stderr}");
+
+    let again = rig.node.run_command(&["reload"]);
+    assert!(!again.stderr.contains("is down"), "they aren't new any more: {}", again.stderr);
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_vip_that_is_added_again_had_no_power_cut() {
+    let rig = Rig::start(&Lab::new(), |_, _, _| {});
+    for is_listed in [true, false, true] {
+        let added = is_listed.then_some(NEW_VIP);
+        rig.write(|c, _, _| c.vips = [VIP4].iter().chain(&added).map(|v| v.to_string()).collect());
+        let events = rig.node.wait_status().history.len();
+        rig.run_ok(&["reload"]);
+
+        wait_until("the VIP follows", secs(30), || rig.node.host.has(NEW_VIP) == is_listed);
+        wait_until("its arrival is recorded", secs(30), || {
+            !is_listed || rig.node.wait_status().history.len() > events
+        });
+    }
+    let (_, text) = rig.node.status_text();
+    assert!(!text.contains("power cut"), "{text}");
+}
+
+#[test]
+#[needs(Namespaces)]
+fn a_reload_without_a_file_names_none() {
+    let host = Lab::new().host("n1");
+    let flags = ["start", "--nodes", "n1", "--vip", &VIP4.to_string()].map(str::to_owned);
+    let node = host.spawn("n1", kube_vip().args(flags));
+    node.wait_for_log("now holding", secs(30));
+
+    let said = host.run(kube_vip().arg("reload")).stdout;
+    assert_eq!(String::from_utf8_lossy(&said), "the configuration: nothing has changed\n");
+    assert!(host.run(kube_vip().arg("status")).status.success(), "no file is missing");
+}
+
+#[test]
+#[needs(Namespaces)]
 fn the_hook_lost_runs_for_an_address_that_a_reload_removes() {
     let hooks = "hooks: {lost: [sh, -c, 'touch /run/lab/lost-$KUBE_VIP_ADDRESS-$KUBE_VIP_FROM']}";
     let rig = Rig::start(&Lab::new(), |c, _, _| c.extra.push(hooks.into()));

@@ -7,6 +7,7 @@ use kube_vip_holds::{NodeId, RunId};
 use lab::node::SECRET_FILE;
 use lab::node::{RAFT_PORT, kube_vip, write_config};
 use lab::packet::PacketSocket;
+use lab::process::Process;
 use lab::{
     A_WHILE, Cluster, CommandOutput, Host, LAB_DIR, Lab, Node, NodeConfig, never_within, secs,
     wait_for, wait_until,
@@ -339,7 +340,7 @@ fn one_command_on_each_machine_is_enough() {
     running[0].wait_for_log("INFO", secs(10));
     let line = out
         .lines()
-        .find_map(|line| line.trim().strip_prefix("sudo kube-vip "))
+        .find_map(|line| Some(line.trim().strip_prefix("sudo ")?.split_once("kube-vip ")?.1))
         .expect("the line for the others");
     let (words, secret): (Vec<&str>, _) =
         (line.split(' ').collect(), out.lines().last().expect("the secret").trim());
@@ -401,8 +402,8 @@ fn the_first_machine_waits_for_others_with_the_secret() {
         said.lines().skip_while(|line| !line.contains(what)).nth(1).expect("one more line").trim()
     };
     let words = |what| {
-        let command = after(what).trim_start_matches("sudo kube-vip ");
-        command.trim_start_matches("kube-vip ").split(' ').collect::<Vec<_>>()
+        let (_, arguments) = after(what).split_once("kube-vip ").expect("a command");
+        arguments.split(' ').collect::<Vec<_>>()
     };
     let (join, witness, secret) =
         (words("on each other machine"), words("only votes"), after("this secret"));
@@ -551,6 +552,7 @@ fn join_brings_a_change_and_keeps_the_old_file_if_that_is_refused() {
 
     let plain = read(&first);
     let change = |line: &str| {
+        lab::wait_for_next_second();
         std::fs::write(file_of(&first), format!("{plain}{line}\n")).expect("writable");
         expect_output(
             &first,
@@ -559,14 +561,8 @@ fn join_brings_a_change_and_keeps_the_old_file_if_that_is_refused() {
             &format!("run `sudo kube-vip join {address}` on pi2"),
         );
     };
-    // Files are dated to the second.
-    let age_second_file = || {
-        lab::sh(&format!("touch -d yesterday {}", file_of(&second).display()));
-        expect_output(&second, &["reload"], 0, "nothing has changed");
-    };
 
     let _other_program = lab::Backend::start(&second, 8080, lab::Kind::Name);
-    age_second_file();
     change("statusPage: 8080");
     expect_output(&second, &join, 1, "+ statusPage: 8080");
     assert_eq!(read(&second), plain);
@@ -578,14 +574,97 @@ fn join_brings_a_change_and_keeps_the_old_file_if_that_is_refused() {
     set_typed_input(&second, "yes");
     expect_output(&second, &join, 0, "was applied: hooks");
 
-    age_second_file();
-    let _service_on_first = lab::Backend::start(&first, 81, lab::Kind::Name);
+    let _service_on_first = lab::Backend::start_on(&first, [0; 4].into(), 81, lab::Kind::Name);
     change("healthCheck: {tcp: 81, interval: 1s}");
     expect_output(&second, &join, 2, "could serve before, but now the TCP check fails");
+
+    // A second wrong attempt fails too, and keeps the way back.
+    let copy = file_of(&second).with_extension("yaml.old");
+    change("healthCheck: {tcp: 81, interval: 900ms}");
+    expect_output(&second, &join, 2, "could serve before");
+    assert!(std::fs::read_to_string(&copy).expect("a copy").contains("hooks:"));
+    let access = |file: &Path| lab::sh(&format!("stat -c %u:%g:%a {}", file.display()));
+    assert_eq!(access(&copy), access(&file_of(&second)));
 
     for name in ["pi1", "pi2"] {
         std::fs::write(file_of(&first), plain.replace(name, "dns")).expect("writable");
         expect_output(&first, &["reload"], 1, &format!("renames {name} to dns"));
+    }
+}
+
+/// Starts a pair whose files have these further lines. Returns the machines, and their keepers.
+fn start_pair_by_init(lab: &Lab, lines: &str) -> ([Host; 2], [Process; 2]) {
+    let hosts = ["pi1", "pi2"].map(|name| lab.host(name));
+    let nodes = format!("pi1:{},pi2:{}", hosts[0].ip4(), hosts[1].ip4());
+    expect_output(&hosts[0], &["init", "--vip", "10.99.0.100", "--nodes", &nodes], 0, "secret");
+
+    let [first, second] = hosts.each_ref().map(|host| etc_of(host).display().to_string());
+    lab::sh(&format!("echo '{lines}' >>{first}/kube-vip/config.yaml; cp -a {first} {second}"));
+    let keepers =
+        hosts.each_ref().map(|host| host.spawn(host.name(), &with_own_etc(host, &["start"])));
+    keepers[1].wait_for_log("first start", secs(60));
+    (hosts, keepers)
+}
+
+#[test]
+#[needs(Namespaces)]
+fn join_brings_a_change_of_listen_that_needs_a_restart() {
+    let lab = Lab::new();
+    let balancer = "loadBalancers: [{listen: vip:80, backends: [10.99.0.70]}]";
+    let ([first, second], [keeper, _other]) = start_pair_by_init(&lab, balancer);
+    let file_of = |host: &Host| etc_of(host).join("kube-vip/config.yaml").display().to_string();
+
+    lab::sh(&format!("sed -i s/vip:80/80/ {}", file_of(&first)));
+    expect_output(&first, &["reload"], 1, "the addresses in `listen` needs a restart");
+    keeper.signal(Signal::SIGTERM);
+    keeper.wait_exit(secs(30));
+    let keeper = first.spawn("again", &with_own_etc(&first, &["start"]));
+    keeper.wait_for_log("connected to pi2", secs(30));
+
+    expect_output(&second, &["join", &first.ip4().to_string()], 0, "Restart kube-vip to apply");
+    lab::sh(&format!("cmp {} {}", file_of(&first), file_of(&second)));
+}
+
+#[test]
+#[needs(Namespaces)]
+fn going_back_keeps_an_edit_that_was_saved_meanwhile() {
+    let lab = Lab::new();
+    let ([first, second], [_keeper, frozen]) = start_pair_by_init(&lab, "");
+    let file_of = |host: &Host| etc_of(host).join("kube-vip/config.yaml");
+    let change = "lease: 9s\nloadBalancers: [{listen: 80, backends: [10.99.0.70]}]";
+    lab::sh(&format!("echo '{change}' >>{}", file_of(&first).display()));
+    expect_output(&first, &["reload"], 0, "was applied");
+
+    // The daemon opens the new port just before it asks the keeper.
+    frozen.signal(Signal::SIGSTOP);
+    let join = second.spawn("join", &with_own_etc(&second, &["join", &first.ip4().to_string()]));
+    wait_until("the keeper is asked", secs(30), || second.sh("ss -tlnH").contains(":80 "));
+    lab::sh(&format!("echo '# mine' >>{}", file_of(&second).display()));
+    frozen.signal(Signal::SIGCONT);
+
+    assert!(!join.wait_exit(secs(30)).success(), "{}", join.output());
+    assert!(join.output().contains("it was edited meanwhile"), "{}", join.output());
+    assert!(std::fs::read_to_string(file_of(&second)).expect("its file").ends_with("# mine\n"));
+}
+
+#[test]
+#[needs(Namespaces)]
+fn printed_commands_name_a_program_that_sudo_would_not_find() {
+    let host = Lab::new().host("pi1");
+    let program = lab::node::binary().to_string_lossy().into_owned();
+    let nodes = format!("pi1:{},pi2:10.99.0.77", host.ip4());
+    let said = |words: &[&str]| {
+        let mut command = with_own_etc(&host, words);
+        let out = host.run(command.env("SUDO_USER", "pi").env("PATH", "/usr/sbin:/usr/bin"));
+        String::from_utf8_lossy(&[out.stdout, out.stderr].concat()).into_owned()
+    };
+
+    for (words, next) in
+        [(&["status"][..], "init"), (&["init", "--vip", "10.99.0.100", "--nodes", &nodes], "start")]
+    {
+        let text = said(words);
+        assert!(text.contains(&format!("sudo {program} {next}")), "{text}");
+        assert!(!text.contains("sudo kube-vip"), "{text}");
     }
 }
 

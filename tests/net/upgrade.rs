@@ -5,12 +5,12 @@ use super::secrets::keygen;
 use lab::net::VIP4;
 use lab::node::{binary, write_config};
 use lab::{
-    ArpWatch, Backend, Cluster, CommandOutput, Kind, Lab, Node, NodeConfig, Prober, SHORT_LEASE,
-    Users, isolated_program, secs, wait_until,
+    ArpWatch, Backend, Cluster, CommandOutput, Dns, Host, Kind, Lab, Node, NodeConfig, Prober,
+    SHORT_LEASE, Users, isolated_program, secs, wait_until,
 };
 use nix::sys::signal::Signal;
 use std::ffi::{OsStr, OsString};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -27,13 +27,16 @@ pub fn main(earlier: &str) -> ExitCode {
 fn upgrade_and_roll_back(earlier: OsString) {
     let lab = Lab::new();
     let backend = Backend::start(&lab.host("web"), 8080, Kind::Name);
-    let cluster = start_cluster(&lab, &backend, &earlier);
+    let dns_server = lab.host("dns");
+    let _dns = Dns::start(&dns_server, &[VIP4]);
+    let cluster = start_cluster(&lab, &backend, &dns_server, &earlier);
     let watch = ArpWatch::start(&cluster.client, VIP4);
     let client = Prober::tcp(&cluster.client, SocketAddr::from((VIP4, 80)));
     client.wait_answer(secs(10));
     for program in [&binary(), &earlier] {
         for index in 0..cluster.nodes.len() {
             replace_program(&cluster, index, program);
+            demand_health(&cluster);
             work_together(&cluster, index);
             share_warning(&cluster, index);
             client.wait_answer(secs(10));
@@ -44,22 +47,26 @@ fn upgrade_and_roll_back(earlier: OsString) {
     assert!(gap < LONGEST_GAP, "no answer for {gap:?}:\n{}", watch.story());
     for program in [&binary(), &earlier] {
         replace_all_at_once(&cluster, program);
+        demand_health(&cluster);
     }
     replace_all_at_once(&cluster, &binary());
     roll_back_with_cordon(&cluster, &backend, &earlier);
     watch.assert_one_holder();
 }
 
-/// Starts three nodes with a secret.
-fn start_cluster(lab: &Lab, backend: &Backend, program: &OsStr) -> Cluster {
+/// Starts three nodes with a secret, and load balancers that leave most keys at their defaults.
+fn start_cluster(lab: &Lab, backend: &Backend, dns_server: &Host, program: &OsStr) -> Cluster {
     let (hosts, client) = (["n1", "n2", "n3"].map(|name| lab.host(name)), lab.host("client"));
     let nodes = hosts.each_ref().map(|host| format!("{}:{}", host.name(), host.ip4()));
     let text = format!(
         "nodes: {nodes:?}\nvip: {VIP4}\ninterface: eth0\nlease: {SHORT_LEASE}\nsecretFile: {}\n\
          statusPage: {PAGE_PORT}\n\
-         loadBalancers: [{{name: web, port: 80, bindToVip: true, backends: [\"{}\"]}}]\n",
+         loadBalancers:\n\
+         - {{name: web, port: 80, bindToVip: true, backends: [\"{}\"]}}\n\
+         - {{listen: vip:53/udp, healthCheck: dns, backends: [{}]}}\n",
         keygen(&client, "secret").display(),
         backend.address(),
+        dns_server.ip4(),
     );
     let nodes = hosts.iter().map(|host| {
         let config = NodeConfig::member(host, &hosts, false);
@@ -67,7 +74,21 @@ fn start_cluster(lab: &Lab, backend: &Backend, program: &OsStr) -> Cluster {
     });
     let cluster = Cluster { nodes: nodes.collect(), client, vip: VIP4.into() };
     cluster.wait_settled();
+    demand_health(&cluster);
     cluster
+}
+
+/// Administrators only go on with the next node if `status` says Healthy.
+fn demand_health(cluster: &Cluster) {
+    for node in &cluster.nodes {
+        node.wait_status_says("Healthy");
+    }
+
+    let query = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x03web\0\0\x01\0\x01";
+    let socket = cluster.client.enter(|| UdpSocket::bind("0.0.0.0:0")).expect("a free port");
+    socket.set_read_timeout(Some(secs(10))).expect("a valid time");
+    socket.send_to(query, (VIP4, 53)).expect("it has a route");
+    socket.recv(&mut [0; 512]).expect("the load balancer for UDP answers");
 }
 
 #[track_caller]
@@ -127,9 +148,7 @@ fn share_warning(cluster: &Cluster, index: usize) {
     move_address(cluster, index);
 
     drop(squatter);
-    for observer in &cluster.nodes {
-        observer.wait_status_says("Healthy");
-    }
+    demand_health(cluster);
 }
 
 fn move_address(cluster: &Cluster, to: usize) {

@@ -11,6 +11,7 @@ use super::health::{
     CheckSubject, FindingCallback, HealthChecker, HealthFinding, count_check_slots,
 };
 use super::listener::ClosedSocket;
+use super::reload::PreparedConfig;
 use super::resolve::{self, ResolveCallback, Resolver};
 use super::task_spawner::TaskSpawner;
 use super::vip_monitor::{FailingCheck, FailingChecks, VipMonitor};
@@ -103,7 +104,8 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// Creates the forwarder, and applies its first configuration.
+    /// Creates the forwarder, and applies its first configuration. A listener that can't be opened is
+    /// tried again later.
     fn open(
         options: ForwarderOptions,
         vip_changes: UnboundedReceiver<VipChange>,
@@ -113,7 +115,7 @@ impl Forwarder {
             ForwardingEngine::open(options.limits, options.serve_vip_always, vip_changes)?;
         engine.set_cordons(options.cordons);
         let forwarder = Self::new(engine, executor);
-        forwarder.apply_config(options.config)?;
+        forwarder.commit_config(options.config.into());
         Ok(forwarder)
     }
 
@@ -193,15 +195,19 @@ impl Forwarder {
         self.engine.borrow_mut()
     }
 
-    /// See [`ForwarderHandle::apply_config`](super::ForwarderHandle::apply_config).
-    ///
-    /// Looks up new host names first, so that no load balancer is without backends in the meantime.
-    pub(super) async fn resolve_and_apply(
+    /// Does all that can fail for a new configuration. Looks up new host names first, so that no load
+    /// balancer is without backends in the meantime.
+    pub(super) async fn prepare_config(
         self: Rc<Self>,
         config: ForwarderConfig,
-    ) -> Result<(), ListenError> {
+    ) -> Result<PreparedConfig, ListenError> {
         self.resolve_new_names(&config).await;
-        self.apply_config(config)
+        self.engine().prepare_config(config)
+    }
+
+    /// Ends the lookups that were only for a refused or an earlier configuration.
+    pub(super) fn forget_unused_names(&self) {
+        self.resolver.set_names(&self.host_names.borrow());
     }
 
     /// Starts to look up the host names that `config` adds, and waits a while for the answers.
@@ -227,30 +233,29 @@ impl Forwarder {
         }
     }
 
-    /// Applies the whole configuration. At the start, a listener that can't be opened is tried
-    /// again later.
+    /// Applies the whole configuration at once, without waiting for host names.
     ///
     /// # Errors
-    /// After the start, a new listener can't be opened. Nothing has changed then.
+    /// A new listener can't be opened. Nothing has changed then.
     pub fn apply_config(self: &Rc<Self>, config: ForwarderConfig) -> Result<(), ListenError> {
-        let names = backend_host_names(&config.balancers);
-        let health_checks = config.health_check.clone();
+        let prepared = self.engine().prepare_config(config)?;
+        self.commit_config(prepared);
+        Ok(())
+    }
+
+    pub(super) fn commit_config(self: &Rc<Self>, prepared: PreparedConfig) {
+        let config = prepared.config.clone();
+        self.engine().commit_config(prepared);
+
         let node_address = config.node_addresses.first().copied();
+        let node_address = node_address.unwrap_or(Ipv4Addr::LOCALHOST.into());
+        self.vip_monitor.set_health_checks(&config.health_check, node_address);
+        self.host_names.replace(backend_host_names(&config.balancers));
+        self.forget_unused_names();
+        self.retry_closed_sockets(config);
 
-        let applied = self.engine().apply_config(config.clone());
-        if applied.is_ok() {
-            self.retry_closed_sockets(config);
-            self.host_names.replace(names);
-            let node_address = node_address.unwrap_or(Ipv4Addr::LOCALHOST.into());
-            self.vip_monitor.set_health_checks(&health_checks, node_address);
-        }
-
-        // Set the resolver's names even if the configuration was refused. That ends the lookups
-        // which `resolve_new_names` has started for the refused configuration.
-        self.resolver.set_names(&self.host_names.borrow());
         let backends = self.engine().backends_to_check();
         self.health_checker.check_backends(backends);
-        applied
     }
 
     /// Reports the load balancers that can't listen, and applies the configuration again until all
@@ -260,15 +265,14 @@ impl Forwarder {
         let retry = async move {
             let since = now();
             loop {
-                let closed = this.engine().closed_sockets.clone().unwrap_or_default();
+                let closed = this.engine().closed_sockets.clone();
                 this.report_closed_sockets(&closed, &config.vips, since);
                 if closed.is_empty() {
                     return;
                 }
 
                 sleep(LISTEN_RETRY_INTERVAL).await;
-                // An error changes nothing, and the next attempt may succeed.
-                let _ = this.engine().apply_config(config.clone());
+                this.engine().commit_config(config.clone().into());
             }
         };
 

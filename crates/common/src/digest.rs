@@ -3,21 +3,25 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
+/// The number of the encoding from which the hashes are made. Only a change that gives a frozen sample
+/// another hash needs a new one.
+const FORMAT: &str = "1";
+
 /// A hash for each key that should have the same value on all nodes.
 ///
 /// It is made from the checked values, so spelling and order don't matter. Keys that describe one
 /// machine, such as `interface` and `stateDir`, are left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingsDigest {
-    /// Another version of kube-vip may hash the same value differently.
+    /// The writer's [`FORMAT`]. Digests of different formats aren't compared.
     version: String,
     keys: BTreeMap<String, u64>,
 }
 
 impl SettingsDigest {
-    /// Takes the hash of each key's value, as this version of kube-vip computes it.
+    /// Takes the hash of each key's value.
     pub fn new(keys: BTreeMap<String, u64>) -> Self {
-        Self { version: env!("CARGO_PKG_VERSION").to_owned(), keys }
+        Self { version: FORMAT.to_owned(), keys }
     }
 
     /// Returns true if `key` is known to have the same value in both digests.
@@ -26,10 +30,8 @@ impl SettingsDigest {
     }
 
     /// Returns the keys that both digests contain with different hashes, sorted. Returns no keys if
-    /// the digests come from different versions of kube-vip.
+    /// the digests have different formats.
     pub fn differences(&self, other: &Self) -> Vec<&str> {
-        // Two versions may hash the same value differently, so a comparison would raise false
-        // alarms.
         if self.version != other.version {
             return Vec::new();
         }

@@ -5,7 +5,7 @@ use super::checks::{nodes, vips};
 use super::diagnostics::{
     ConfigError, ConfigProblem, ConfigWarning, Diagnostics, Places, item_path, key_path,
 };
-use super::diff::make_digest;
+use super::digest::make_digest;
 use super::schema::keys::{FileKeys, NodeKeys};
 use super::schema::{read, short_forms};
 use super::types::{Config, ConfigOverrides, HolderChoice, RUNTIME_DIR, STATE_ROOT, VipConfig};
@@ -17,9 +17,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const DEFAULT_LEASE: Duration = Duration::from_secs(3);
+pub(crate) const DEFAULT_LEASE: Duration = Duration::from_secs(3);
 const MIN_KUBERNETES_LEASE_SECS: u64 = 5;
-const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const DEFAULT_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A valid file. It isn't known yet which of its nodes this machine is.
 #[derive(Clone, Debug, Default)]
@@ -118,7 +118,7 @@ fn read_text(
     // Apply the overrides only to a file that is empty or consists of keys. They would overwrite a
     // list or a single value, which `expand` must see in order to refuse the file.
     if root.is_null() || root.is_object() {
-        overrides::apply(&mut root, &overrides.values, diagnostics);
+        overrides::apply(&mut root, &overrides.values, diagnostics)?;
     }
     if root.is_null() {
         let text = "the file is empty. `kube-vip sample config` prints a configuration to edit";

@@ -1,11 +1,12 @@
-//! Compares two configurations: the running one with a new one, or those of two nodes.
+//! Compares the running configuration with a new one.
 
-use super::file::text_fingerprint;
-use super::schema::keys::NodeKeys;
-use super::types::{Config, VipConfig};
-use kube_vip_common::digest::SettingsDigest;
-use std::collections::BTreeSet;
-use std::fmt::{self, Debug};
+use super::digest::{encode_backend, encode_balancer_keys};
+use super::types::{BalancerConfig, Config};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// More changes than this are only counted.
+const MAX_DESCRIBED_CHANGES: usize = 20;
 
 /// A running node can't apply a change of these keys.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -13,66 +14,6 @@ use std::fmt::{self, Debug};
     "a change of {0} needs a restart. Restart kube-vip (as a service: `sudo kube-vip install`), or undo the change"
 )]
 pub struct NeedsRestart(pub String);
-
-/// Hashes each key whose value should be equal on all nodes.
-pub(crate) fn make_digest(config: &Config, nodes: &[NodeKeys]) -> SettingsDigest {
-    let vips = config.vips.iter().map(|vip| (vip.address, vip.prefix_len, vip.group));
-    let balancers = config.balancers.iter().cloned().map(|mut balancer| {
-        // With `addPeersAsBackends`, the order of backends depends on `localPeer`.
-        balancer.backends.sort_by(|left, right| left.target.cmp(&right.target));
-        // The default is left out, as for VIPs, so that a new key doesn't make equal files differ.
-        let text = format!("{balancer:?}").replace(", log: Errors }", " }");
-        fmt::from_fn(move |f| f.write_str(&text))
-    });
-
-    let mut keys = vec![
-        ("nodes", hash_set(nodes.iter().map(|node| (&node.id, node.address)))),
-        // Subtracting 1 turns the default weight into 0, which `hash_per_node` leaves out.
-        ("weight", hash_per_node(nodes, |node| u64::from(node.weight).saturating_sub(1))),
-        ("vip", hash_set(vips)),
-        ("prefer", hash_per_vip(config, |vip| &vip.prefer)),
-        ("healthCheck", hash_per_vip(config, |vip| &vip.health_check)),
-        ("hooks", hash_per_vip(config, |vip| &vip.hooks)),
-        ("redirect", hash_per_vip(config, |vip| &vip.redirect)),
-        ("tiebreaker", hash_set([config.tiebreaker])),
-        ("lockAddress", hash_set(config.lock_address)),
-        ("spread", hash_per_vip(config, |vip| &vip.spread)),
-        ("loadBalancers", hash_set(balancers)),
-        ("lease", hash_set([config.lease])),
-        ("statusPage", hash_set(config.status_page.map(|page| page.port()))),
-        ("drainTimeout", hash_set([config.drain_timeout])),
-        ("services", hash_set(&config.services)),
-        ("loadBalancerClass", hash_set([&config.service_classes])),
-        ("leaseName", hash_set([&config.vip_lease.own])),
-    ];
-    // Hash `witness` only for a shared file. A file with `localPeer` isn't shared, and doesn't say
-    // which of the other nodes are witnesses.
-    if config.is_shared {
-        keys.push(("witness", hash_per_node(nodes, |node| node.witness.into())));
-    }
-
-    let keys = keys.into_iter().map(|(key, hash)| (key.to_owned(), hash)).collect();
-    SettingsDigest::new(keys)
-}
-
-/// Returns the same hash for any order of the values, and on any architecture.
-fn hash_set(values: impl IntoIterator<Item = impl Debug>) -> u64 {
-    let texts: BTreeSet<String> = values.into_iter().map(|value| format!("{value:?}")).collect();
-    text_fingerprint(&format!("{texts:?}"))
-}
-
-/// Hashes a value of each node. Leaves out 0, which stands for the default.
-fn hash_per_node(nodes: &[NodeKeys], key: fn(&NodeKeys) -> u64) -> u64 {
-    let values = nodes.iter().map(|node| (&node.id, key(node)));
-    hash_set(values.filter(|(_, value)| *value != 0))
-}
-
-/// Hashes a value of each VIP.
-/// Leaves out default values, so that a new VIP only changes the keys that it uses.
-fn hash_per_vip<T: Debug + Default + PartialEq>(config: &Config, key: fn(&VipConfig) -> &T) -> u64 {
-    let values = config.vips.iter().map(|vip| (vip.address, key(vip)));
-    hash_set(values.filter(|(_, value)| **value != T::default()))
-}
 
 /// Returns the names of the changed keys; empty if there are none.
 ///
@@ -109,6 +50,7 @@ fn list_restart_changes(old: &Config, new: &Config) -> Vec<&'static str> {
     let need_restart = [
         ("this node's own entry", old.local != new.local),
         ("interface", moves_vip),
+        ("the addresses in `listen`", has_rebound_port(old, new)),
         ("kubeconfig", old.kubeconfig != new.kubeconfig),
         ("lease", old.has_lease() && old.kubernetes_lease != new.kubernetes_lease),
         ("services", old.services != new.services),
@@ -128,6 +70,66 @@ fn list_restart_changes(old: &Config, new: &Config) -> Vec<&'static str> {
         ),
     ];
     need_restart.into_iter().filter(|(_, has_changed)| *has_changed).map(|(key, _)| key).collect()
+}
+
+/// Returns true if a socket of `new` can't be opened beside one of `old`, because one of the two is for
+/// all addresses.
+fn has_rebound_port(old: &Config, new: &Config) -> bool {
+    let covers = |wide: &BalancerConfig, other: &BalancerConfig, config: &Config| {
+        let shares = |vip| wide.bind.includes(vip) && other.bind.includes(vip);
+        let shares_vip = config.vips.iter().any(|vip| shares(vip.address));
+        wide.bind.is_wildcard() && (other.bind.is_wildcard() || shares_vip)
+    };
+    let conflicts = |before: &BalancerConfig, after: &BalancerConfig| {
+        let has_same_port = before.port == after.port && before.udp == after.udp;
+        has_same_port
+            && before.bind != after.bind
+            && (covers(before, after, new) || covers(after, before, old))
+    };
+    old.balancers.iter().any(|before| new.balancers.iter().any(|after| conflicts(before, after)))
+}
+
+/// Returns a line for each VIP, node, load balancer and backend that was added, removed or changed.
+pub fn describe_changes(old: &Config, new: &Config) -> Vec<String> {
+    let (before, after) = (list_parts(old), list_parts(new));
+
+    let mut lines = Vec::new();
+    for (part, keys) in &after {
+        match before.get(part) {
+            None => lines.push(format!("added {part}")),
+            Some(old_keys) if old_keys != keys => lines.push(format!("changed {part}")),
+            Some(_) => {}
+        }
+    }
+    let removed = before.keys().filter(|part| !after.contains_key(*part));
+    lines.extend(removed.map(|part| format!("removed {part}")));
+
+    if let Some(more @ 1..) = lines.len().checked_sub(MAX_DESCRIBED_CHANGES) {
+        lines.truncate(MAX_DESCRIBED_CHANGES);
+        lines.push(format!("and {more} more"));
+    }
+    lines
+}
+
+/// Returns the name of each part of a configuration, with the keys whose change is worth a line.
+fn list_parts(config: &Config) -> BTreeMap<String, Value> {
+    let mut parts = BTreeMap::new();
+    for vip in &config.vips {
+        parts.insert(format!("the VIP {}", vip.address), Value::Null);
+    }
+    for node in &config.remotes {
+        parts.insert(format!("the node {}", node.id), node.address.to_string().into());
+    }
+
+    for balancer in &config.balancers {
+        let name = &balancer.name;
+        parts.insert(format!("the load balancer {name}"), encode_balancer_keys(balancer));
+        for backend in &balancer.backends {
+            let part = format!("the backend {} of {name}", backend.target);
+            parts.insert(part, encode_backend(backend));
+        }
+    }
+    parts
 }
 
 /// Returns the old and the new interface of each VIP that has another one now.
@@ -202,6 +204,39 @@ loadBalancers:
     }
 
     #[test]
+    fn only_a_socket_that_needs_the_address_of_an_old_one_needs_a_restart() {
+        let with =
+            |listen: &str| config(&FILE.replace("10.0.0.9", "'fd00::9'").replace("vip:80", listen));
+        for (old, new, needs_restart) in [
+            ("80", "vip:80", true),
+            ("80", "0.0.0.0:80", true),
+            ("0.0.0.0:80", "vip:80", false),
+            ("80", "80", false),
+        ] {
+            assert_eq!(has_rebound_port(&with(old), &with(new)), needs_restart, "{old} to {new}");
+            assert_eq!(has_rebound_port(&with(new), &with(old)), needs_restart, "{new} to {old}");
+        }
+    }
+
+    #[test]
+    fn each_added_removed_and_changed_part_gets_a_line() {
+        let edited = FILE
+            .replace("10.0.0.7, 10.0.0.8", "{address: 10.0.0.8, weight: 0}, web.lan")
+            .replace("vip: 10.0.0.9", "vip: [10.0.0.9, 10.0.0.10]");
+        let expected = [
+            "added the VIP 10.0.0.10",
+            "changed the backend 10.0.0.8:80 of web",
+            "added the backend web.lan:80 of web",
+            "removed the backend 10.0.0.7:80 of web",
+        ];
+        assert_eq!(describe_changes(&config(FILE), &config(&edited)), expected);
+
+        let many: String = (100..130).map(|last| format!("10.0.0.{last}, ")).collect();
+        let grown = config(&FILE.replace("backends: [", &format!("backends: [{many}")));
+        assert_eq!(describe_changes(&config(FILE), &grown)[20..], ["and 10 more"]);
+    }
+
+    #[test]
     fn names_changes_and_refuses_those_that_need_a_restart() {
         let restart_error = |keys: &str| Err(NeedsRestart(keys.to_owned()));
         for (from, to, expected) in [
@@ -215,6 +250,10 @@ loadBalancers:
             ("10.0.0.8", "{address: 10.0.0.8, weight: 3}", Ok("loadBalancers")),
             ("{id: b,", "{id: b, weight: 2,", Ok("weight")),
             ("interface: eth0", "interface: eth1", Err("interface")),
+            ("vip:80", "10.0.0.9:80", Ok("loadBalancers")),
+            ("vip:80", "80/udp", Ok("loadBalancers")),
+            ("vip:80", "80", Err("the addresses in `listen`")),
+            ("vip:80", "0.0.0.0:80", Err("the addresses in `listen`")),
             ("interface: eth0", "interface: eth0\nstateDir: /x\nuser: x", Err("stateDir, user")),
             ("10.0.0.1", "10.0.0.1:2", Err("this node's own entry")),
             (

@@ -16,6 +16,7 @@ mod checks; // checks whether the keys fit together
 mod compat; // translates old spellings
 mod diagnostics; // problems and warnings
 pub mod diff; // compares two configurations, of one node or of two
+mod digest; // hashes what a configuration says, in the same way in all releases
 mod file; // reads the file
 mod kubernetes_keys; // the values of the keys for Kubernetes
 mod overrides; // values from command-line flags and environment variables

@@ -1,9 +1,11 @@
 //! Values from command-line flags and environment variables. They replace those of the file.
 
-use crate::diagnostics::{Diagnostics, item_path, key_path};
+use crate::diagnostics::{ConfigProblem, Diagnostics, item_path, key_path};
 use crate::types::KeyOverride;
 use crate::{compat, yaml};
+use kube_vip_common::text::printable_value;
 use serde_json::{Value, json};
+use std::net::Ipv6Addr;
 
 impl KeyOverride {
     /// Creates the value of a flag like `--vip`.
@@ -22,20 +24,37 @@ impl KeyOverride {
         key == "nodes" && compat::NODE_KEYS.contains(&self.key.as_str()) && self.value != "false"
     }
 
-    /// Parses the value as YAML if it is in braces or brackets. Any other value, and invalid YAML,
-    /// is returned as a text.
-    fn to_value(&self) -> Value {
+    /// Parses the value as YAML if it is in braces or brackets. Any other value is a text.
+    fn to_value(&self) -> Result<Value, ConfigProblem> {
         let is_yaml = self.value.starts_with(['{', '[']) && self.value.ends_with(['}', ']']);
-        if is_yaml && let Ok((value, _)) = yaml::parse(&self.value) {
-            return value;
+        match is_yaml.then(|| yaml::parse(&self.value)) {
+            Some(Ok((value, _))) => Ok(value),
+            Some(Err(_)) if self.looks_like_list() => {
+                let text = format!(
+                    "{} looks like a list, but isn't valid YAML. Put each item with a sign into quotes, as in [sh, -c, \"a && b\"]",
+                    printable_value(&self.value)
+                );
+                Err(ConfigProblem::new(None, &self.source, text))
+            }
+            Some(Err(_)) | None => Ok(self.value.clone().into()),
         }
-        self.value.clone().into()
+    }
+
+    /// Brackets also enclose IPv6 addresses, as in `[fd00::1]:80,[fd00::2]`.
+    fn looks_like_list(&self) -> bool {
+        let inside = self.value.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+        let first = inside.and_then(|inside| inside.split(']').next());
+        first.is_some_and(|first| first.parse::<Ipv6Addr>().is_err())
     }
 }
 
 /// Sets all overridden keys. Warns about each environment variable that contradicts the file:
 /// variables are easily forgotten.
-pub(crate) fn apply(root: &mut Value, overrides: &[KeyOverride], diagnostics: &mut Diagnostics) {
+pub(crate) fn apply(
+    root: &mut Value,
+    overrides: &[KeyOverride],
+    diagnostics: &mut Diagnostics,
+) -> Result<(), ConfigProblem> {
     for item in overrides {
         let (value, path) = find_or_add(root, &item.key);
         let is_variable = !item.source.starts_with('-');
@@ -48,9 +67,10 @@ pub(crate) fn apply(root: &mut Value, overrides: &[KeyOverride], diagnostics: &m
             diagnostics.add_warning(&path, text);
         }
 
-        *value = item.to_value();
+        *value = item.to_value()?;
         diagnostics.places.record_move(&item.source, &path);
     }
+    Ok(())
 }
 
 /// Returns the value of a key like `loadBalancers.name`, and its path. A list stands for its first

@@ -1,12 +1,13 @@
 //! Writes a configuration file with the values of flags.
 
-use crate::diagnostics::Diagnostics;
+use crate::diagnostics::{ConfigError, Diagnostics};
 use crate::overrides;
 use crate::quote::quote_yaml;
 use crate::schema::short_forms::{LISTS, expand_node};
 use crate::types::KeyOverride;
 use kube_vip_common::text::join_all;
 use serde_json::{Map, Value};
+use std::path::Path;
 
 const FILE_HEADER: &str =
     "# docs/configuration.md explains every key. After a change, type `sudo kube-vip reload`.\n";
@@ -14,22 +15,28 @@ const FILE_HEADER: &str =
 const SAMPLE: &str = include_str!("../../../configs/config.yaml");
 
 /// Renders a file with nothing but the given values.
-pub fn render_file(overrides: &[KeyOverride]) -> String {
-    format!("{FILE_HEADER}{}", format_keys(overrides))
+///
+/// # Errors
+/// A value can't be read.
+pub fn render_file(overrides: &[KeyOverride]) -> Result<String, ConfigError> {
+    Ok(format!("{FILE_HEADER}{}", format_keys(overrides)?))
 }
 
 /// Renders a file to edit. The given values come first, and the other keys follow with an
 /// explanation.
-pub fn render_sample(overrides: &[KeyOverride]) -> String {
+///
+/// # Errors
+/// A value can't be read.
+pub fn render_sample(overrides: &[KeyOverride]) -> Result<String, ConfigError> {
     let mut paragraphs: Vec<&str> = SAMPLE.split("\n\n").collect();
     paragraphs.retain(|paragraph| !is_given(paragraph, overrides));
 
-    let given = format_keys(overrides);
+    let given = format_keys(overrides)?;
     if !given.is_empty() {
         // The first paragraph is the header.
         paragraphs.insert(1, given.trim_end());
     }
-    paragraphs.join("\n\n")
+    Ok(paragraphs.join("\n\n"))
 }
 
 /// Returns true if `overrides` set the key that this paragraph of the sample explains.
@@ -42,10 +49,11 @@ fn is_given(paragraph: &str, overrides: &[KeyOverride]) -> bool {
 }
 
 /// Formats the values as YAML, with a line for each key and for each node.
-fn format_keys(overrides: &[KeyOverride]) -> String {
+fn format_keys(overrides: &[KeyOverride]) -> Result<String, ConfigError> {
     let mut root = Value::Object(Map::new());
-    overrides::apply(&mut root, overrides, &mut Diagnostics::default());
-    let Some(keys) = root.as_object() else { return String::new() };
+    overrides::apply(&mut root, overrides, &mut Diagnostics::default())
+        .map_err(|problem| ConfigError::new(Path::new(""), problem))?;
+    let Some(keys) = root.as_object() else { return Ok(String::new()) };
 
     let mut text = String::new();
     for (key, value) in sorted(keys) {
@@ -60,7 +68,7 @@ fn format_keys(overrides: &[KeyOverride]) -> String {
             text += &format!("{}\n", format_pair((key, value)));
         }
     }
-    text
+    Ok(text)
 }
 
 /// Returns the keys of a section, the most important ones first.

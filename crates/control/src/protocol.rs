@@ -77,8 +77,11 @@ pub enum Reply {
 pub struct Reloaded {
     /// What is doubtful about the file, as the daemon sees this machine. One line each.
     pub warnings: Vec<String>,
-    /// What has changed.
+    /// Which keys have changed.
     pub summary: String,
+    /// A line for each VIP, node, load balancer and backend that was added, removed or changed.
+    #[serde(default)]
+    pub details: Vec<String>,
 }
 
 /// A node's status, as the daemon has formatted it.

@@ -37,19 +37,19 @@ const ALLOWED: &[c_long] = &[
 #[rustfmt::skip]
 const ALLOWED_HERE: &[c_long] = &[
     SYS_access, SYS_alarm, SYS_fork, SYS_geteuid, SYS_getuid, SYS_lstat, SYS_mmap, SYS_newfstatat,
-    SYS_poll, SYS_readlink, SYS_stat,
+    SYS_poll, SYS_readlink, SYS_stat, SYS_statfs,
 ];
 #[cfg(target_arch = "arm")]
 #[rustfmt::skip]
 const ALLOWED_HERE: &[c_long] = &[
     SYS__llseek, SYS_access, SYS_fork, SYS_fstat64, SYS_fstatat64, SYS_ftruncate64,
     SYS_geteuid32, SYS_getuid32, SYS_lstat64, SYS_mmap2, SYS_poll, SYS_readlink, SYS_recv, SYS_send,
-    SYS_stat64,
+    SYS_stat64, SYS_statfs64,
     // clock_gettime, clock_nanosleep, timerfd_settime, ppoll and futex with 64-bit times
     403, 407, 411, 414, 422,
 ];
 #[cfg(not(any(target_arch = "x86_64", target_arch = "arm")))]
-const ALLOWED_HERE: &[c_long] = &[SYS_geteuid, SYS_getuid, SYS_mmap, SYS_newfstatat];
+const ALLOWED_HERE: &[c_long] = &[SYS_geteuid, SYS_getuid, SYS_mmap, SYS_newfstatat, SYS_statfs];
 
 #[cfg(target_arch = "arm")]
 const FCNTL: c_long = SYS_fcntl64;

@@ -240,6 +240,17 @@ pub enum ReloadError {
         /// The configuration file.
         file: PathBuf,
     },
+    /// The daemon has the rights of `kube-vip start`, so a restart would fail too.
+    #[error(
+        "kube-vip may not read {file}, so it couldn't start again either. Run \
+         `sudo chgrp {group} {file} && sudo chmod 640 {file}`, and let that group enter its directory"
+    )]
+    Forbidden {
+        /// The configuration file, as a word for a shell.
+        file: String,
+        /// The daemon's group.
+        group: String,
+    },
     /// The daemon and `kube-vip reload` have read different texts.
     #[error(
         "the running node uses {0}, whose text differs from the file that was just checked. \
@@ -270,7 +281,7 @@ pub enum ReloadError {
     SilentKeeper,
     /// The running node has refused the content of this file.
     #[error("{0}: {1}")]
-    InFile(PathBuf, Box<Self>),
+    InFile(String, Box<Self>),
     /// The change of `nodes` isn't possible now.
     #[error(transparent)]
     NodeChange(#[from] NodeChangeError),

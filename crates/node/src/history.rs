@@ -3,7 +3,7 @@
 use crate::context::{Context, sleep_roughly};
 use crate::core::vip::{Hold, LocalVip, PreviousHolder, VipInput};
 use crate::core::{Input, Placement};
-use crate::inventory::Origin;
+use crate::inventory::{Inventory, Origin};
 use crate::{settings, stored};
 use kube_vip_cluster::peers::{PeerMessage, Route};
 use kube_vip_common::log_once::LogOnce;
@@ -19,7 +19,7 @@ use kube_vip_sys::state_writer::StateWriter;
 use log::{info, warn};
 use smol::future::poll_once;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
@@ -87,6 +87,8 @@ pub(crate) struct SharedHistory {
     last_holds: RefCell<BTreeMap<IpAddr, LastHold>>,
     /// For the VIPs with hooks.
     arrivals: RefCell<BTreeMap<IpAddr, ArrivalNote>>,
+    /// The VIPs that nobody wanted for a while, so that their last holder in the history explains nothing.
+    retired_vips: RefCell<BTreeSet<IpAddr>>,
 }
 
 impl SharedHistory {
@@ -102,6 +104,7 @@ impl SharedHistory {
             repeat_log: LogOnce::repeating(REPEAT_INTERVAL, MAX_LOGGED_REPEATS),
             last_holds: RefCell::default(),
             arrivals: RefCell::default(),
+            retired_vips: RefCell::default(),
         }
     }
 
@@ -140,7 +143,8 @@ impl SharedHistory {
         // for the move and the length of the outage are unknown then.
         let Some(PreviousHolder { node: from, reason, left_at, proven_at }) = hold.previous.clone()
         else {
-            return Arrival { from: last_holder, ..Arrival::default() };
+            let was_retired = self.retired_vips.borrow().contains(&vip);
+            return Arrival { from: last_holder.filter(|_| !was_retired), ..Arrival::default() };
         };
 
         // While this node was frozen or cut off, its voter may have missed a whole hold.
@@ -198,6 +202,7 @@ impl SharedHistory {
     ) {
         let last_hold = self.last_holds.borrow_mut().remove(&vip);
         let arrival = self.describe_arrival(node, vip, hold);
+        self.retired_vips.borrow_mut().remove(&vip);
         let has_moved = arrival.from.as_ref().is_some_and(|from| *from != node.me);
         let event = match (silence, last_hold) {
             (Some((time, why)), Some(last_hold)) if !has_moved => {
@@ -440,6 +445,19 @@ impl SharedHistory {
         }
 
         node.handle(Input::Placements(placements));
+    }
+
+    /// Notes the VIPs that leave the inventory, and those that a reload adds. A Service's VIP that
+    /// appears may have been wanted all the time, because their list only comes after the start.
+    pub(crate) fn note_vip_changes(&self, old: &Inventory, new: &Inventory) {
+        let [before, after] = [old, new].map(|all| BTreeSet::from_iter(all.vip_addresses()));
+        let of_file = new.vips.iter().filter(|vip| vip.origin == Origin::File);
+        let added = of_file.map(|vip| vip.address()).filter(|vip| !before.contains(vip));
+        let changed = added.chain(before.difference(&after).copied());
+
+        let history = self.recorded.borrow();
+        let with_past = changed.filter(|vip| history.last_holder(*vip).is_some());
+        self.retired_vips.borrow_mut().extend(with_past);
     }
 
     /// Frees the memory for VIPs that are no longer configured.

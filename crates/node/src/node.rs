@@ -9,7 +9,7 @@ use crate::history::SharedHistory;
 use crate::hooks::HookQueues;
 use crate::outages::Outages;
 use crate::pair::Pair;
-use crate::report::hook_files::HookFiles;
+use crate::report::own_files::OwnFiles;
 use crate::spread::{Spread, SpreadWork};
 use futures_channel::oneshot;
 use kube_vip_balancer::HoldDeadline;
@@ -34,7 +34,7 @@ pub struct Node {
     pub(crate) hooks: RefCell<HookQueues>,
     /// Dropping a VIP's sender kills the program that its last hook has started.
     pub(crate) hook_programs: RefCell<BTreeMap<IpAddr, oneshot::Sender<()>>>,
-    pub(crate) hook_files: HookFiles,
+    pub(crate) own_files: OwnFiles,
     pub(crate) spread: Rc<SpreadWork>,
     pub(crate) health: RefCell<Health>,
     /// The deadline of each [`HoldSource`], shared with the forwarder.

@@ -4,6 +4,7 @@
 mod dns_server; // whether the DNS server needs `redirect`
 mod files; // directories that the daemon writes to, and programs that it runs
 mod lan; // network settings that could make this machine answer for a VIP it doesn't hold
+mod next_start; // whether a running node could start again
 mod privileges; // who may own the file and the directories
 mod probe; // finds other hosts with a VIP
 mod requirements; // everything that can be judged from `MachineFacts` alone
@@ -13,10 +14,11 @@ mod this_node; // finds this machine in a file
 pub use dns_server::dns_server_redirects;
 pub use files::{find_hook_problems, find_replaceable_program};
 pub use lan::{explain_broadcast, find_unproven_interface, may_bypass_heartbeats};
+pub use next_start::{find_file_that_blocks_start, start_reads_more};
 pub use privileges::{UntrustedFile, check_file_owner, make_directories};
 pub use probe::{OwnerProbe, describe_conflict, is_address_present};
 pub use router::{list_default_routers, locate_router, try_router};
-pub use this_node::{awaits_node_address, environment, load, resolve_here};
+pub use this_node::{awaits_node_address, environment, load, load_trusted, resolve_here};
 
 use kube_vip_common::secret::{self, ClusterSecret, ClusterSecrets};
 use kube_vip_config::{
@@ -130,6 +132,12 @@ pub fn expected_interface(vip: &VipConfig) -> String {
     let interfaces = host::list_interfaces().unwrap_or_default();
     let chosen = host::choose_interface(&interfaces, vip.address);
     chosen.map(|interface| interface.name.clone()).unwrap_or_default()
+}
+
+/// Returns why this machine can't have a VIP now, because its interface is missing or turned off.
+pub fn find_interface_problem(vip: &VipConfig) -> Option<String> {
+    let named = VipConfig { interface: expected_interface(vip), ..vip.clone() };
+    requirements::find_interface_problem(&named, &list_interfaces()?)
 }
 
 /// Returns a copy in which each VIP names its [`expected_interface`].

@@ -106,7 +106,10 @@ fn list_addresses(interfaces: &[HostInterface]) -> Vec<IpAddr> {
     networks.map(|network| network.addr()).collect()
 }
 
-fn find_interface_problem(vip: &VipConfig, interfaces: &[HostInterface]) -> Option<String> {
+pub(super) fn find_interface_problem(
+    vip: &VipConfig,
+    interfaces: &[HostInterface],
+) -> Option<String> {
     let VipConfig { address, interface: name, .. } = vip;
     match interfaces.iter().find(|interface| interface.name == *name) {
         None if name.is_empty() => {

@@ -1,5 +1,6 @@
 //! Finds out which node of a file this machine is.
 
+use crate::privileges::{UntrustedFile, check_file_owner};
 use kube_vip_config::{
     CheckedFile, Config, ConfigError, ConfigOverrides, ResolvedConfig, check_file,
 };
@@ -22,6 +23,18 @@ pub fn environment() -> ConfigOverrides {
 /// All problems of the file, or that none or several of its nodes are this machine.
 pub fn load(path: &Path, overrides: &ConfigOverrides) -> Result<ResolvedConfig, ConfigError> {
     resolve_here(&check_file(path, overrides)?)
+}
+
+/// Like [`load`], for a file that kube-vip acts on.
+///
+/// # Errors
+/// Also if somebody who isn't trusted can change the file.
+pub fn load_trusted<E: From<UntrustedFile> + From<ConfigError>>(
+    path: &Path,
+    overrides: &ConfigOverrides,
+) -> Result<ResolvedConfig, E> {
+    check_file_owner(path)?;
+    Ok(load(path, overrides)?)
 }
 
 /// Returns the configuration of this machine.

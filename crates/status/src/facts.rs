@@ -119,7 +119,7 @@ impl FileFacts {
     }
 }
 
-/// When the files that a node has read were last written, in seconds since 1970. `None` if unknown.
+/// When the files that a node has read were last written or replaced, in seconds since 1970. `None` if unknown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChangeTimes {
     /// The last change of the configuration file.

@@ -3,8 +3,9 @@
 //! Root runs these checks, but the unit has another user, and a sandbox.
 
 use super::{BINARY, UNIT_USER, find_secret_place, has_unit_user, is_this_binary, systemd, units};
+use crate::cli::additions::find_added_problem;
 use crate::cli::args::DEFAULT_CONFIG_PATH;
-use crate::cli::check::{check_no_foreign_vip, check_port_and_state, find_port_problem};
+use crate::cli::check::{check_no_foreign_vip, check_port_and_state};
 use crate::cli::files::list_directory;
 use crate::cli::{ExitError, Failure, ProgramExit};
 use kube_vip_common::secret::{self, ClusterSecret, DEFAULT_SECRET_PATH};
@@ -13,7 +14,6 @@ use kube_vip_control::socket;
 use kube_vip_node::error::ReloadError;
 use kube_vip_node::node_change;
 use kube_vip_preflight::{self as preflight, Runnable, UntrustedFile};
-use kube_vip_status::NodeStatus;
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::{find_open_place, quote_path};
 use nix::libc::{S_IXGRP, S_IXOTH};
@@ -79,7 +79,10 @@ pub(super) fn check_would_start(file: &CheckedFile) -> Result<Config, Failure> {
     check_no_foreign_vip(&config)?;
 
     for file in [Path::new(DEFAULT_CONFIG_PATH)].into_iter().chain(secret_file(&config)) {
-        check_only_root_writes(file)?;
+        // Unlike `check_file_owner`, the unit doesn't trust the user who has typed `sudo`.
+        if let Some(place) = find_open_place(file, None) {
+            return Err(UntrustedFile::Open(place).into());
+        }
         if has_usual_unit {
             check_reachable(file, &config)?;
         }
@@ -108,7 +111,9 @@ pub(super) fn check_would_start(file: &CheckedFile) -> Result<Config, Failure> {
 /// unit, and might not understand the new file anyway.
 fn check_node_allows(config: &Config, secrets: &[ClusterSecret]) -> Result<(), Failure> {
     let Ok(status) = socket::query_node_status(&config.control_socket) else { return Ok(()) };
-    check_new_ports(config, &status)?;
+    if let Some(problem) = find_added_problem(config, &status) {
+        return refuse(format!("{}: {problem}", config.file.display()));
+    }
 
     let Some(facts) = &status.machine.facts else { return Ok(()) };
     node_change::check_node_change(&status, &facts.files.settings, config)?;
@@ -118,24 +123,6 @@ fn check_node_allows(config: &Config, secrets: &[ClusterSecret]) -> Result<(), F
     let replaces_secrets = facts.files.has_secret() && !secrets.is_empty() && !is_same;
     if replaces_secrets && node_change::would_cut_off(&status, secrets) {
         return Err(ReloadError::OtherSecret.into());
-    }
-    Ok(())
-}
-
-/// Refuses a load balancer that gets a port which another program has.
-fn check_new_ports(config: &Config, status: &NodeStatus) -> Result<(), Failure> {
-    let running = &status.machine.balancers;
-    for wanted in &config.balancers {
-        // If its port is taken already, or the forwarder hangs, a restart makes nothing worse.
-        let exists = status.vips.iter().any(|vip| vip.balancers.contains(&wanted.name));
-        let listens = running.iter().any(|own| own.name == wanted.name && !own.listen.is_empty());
-        if exists && !listens {
-            continue;
-        }
-
-        if let Some(problem) = find_port_problem(wanted, config, running) {
-            return refuse(format!("{}: {problem}", config.file.display()));
-        }
     }
     Ok(())
 }
@@ -156,15 +143,6 @@ fn check_not_renamed(config: &Config) -> Result<(), Failure> {
         config.local.id,
         quote_path(&old)
     ))
-}
-
-/// Checks that only root can change `file`. Unlike `preflight::check_file_owner`, this doesn't
-/// trust the user who has typed `sudo`, because the systemd unit won't trust that user either.
-fn check_only_root_writes(file: &Path) -> Result<(), UntrustedFile> {
-    match find_open_place(file, None) {
-        Some(place) => Err(UntrustedFile::Open(place)),
-        None => Ok(()),
-    }
 }
 
 /// Sets `config.user` to the user who runs the daemon under systemd, so that later checks apply to

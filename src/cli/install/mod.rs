@@ -7,9 +7,9 @@
 //! Only what differs is changed, so the same steps install, upgrade, downgrade and repair. After each of
 //! them the unit can start, and the next `install` does the rest.
 
+mod change; // replaces the configuration, judges the result, and goes back
 mod checks; // whether the unit would start
 mod outcome; // whether the node can still serve
-mod reload; // applies a configuration without a restart
 mod staged; // files that are written first, and put in place later
 mod systemd; // questions and commands for systemd
 mod uninstall;
@@ -17,8 +17,8 @@ mod unit_secret; // a secret that only the unit gets
 mod units; // the unit files, and whether somebody has edited them
 mod wait; // waits for the cluster after a start
 
+pub(super) use change::{reload_and_judge, replace_config};
 pub(super) use checks::{assume_unit_user, check_unit_can_read};
-pub(super) use reload::{reload_and_judge, replace_config};
 pub(super) use systemd::has_unit;
 pub(super) use uninstall::run as uninstall;
 pub(super) use unit_secret::{find_secret_place, read_unit_secrets};
@@ -27,22 +27,20 @@ pub(super) use units::lacks_permission;
 use super::args::{DEFAULT_CONFIG_PATH, InstallArgs};
 use super::control::refuse_new_names;
 use super::files::share_with_unit;
-use super::{ExitError, Failure, Outcome, ProgramExit, print, version};
+use super::{ExitError, Failure, Outcome, ProgramExit, advise, own_command, print, version};
+use change::ConfigChange;
 use kube_vip_common::os_error::OsError;
 use kube_vip_common::text::{join_with, to_printable};
 use kube_vip_config::{self as config, CheckedFile, Config};
-use kube_vip_control::protocol::ControlRequest;
 use kube_vip_control::socket;
 use kube_vip_preflight as preflight;
-use kube_vip_status::NodeStatus;
 use kube_vip_sys::capabilities;
 use kube_vip_sys::writers::find_open_place;
 use nix::libc::{S_IRGRP, S_IROTH};
 use nix::unistd::{Gid, geteuid};
-use reload::{can_reload, reload};
 use staged::StagedFile;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::Command;
@@ -56,7 +54,7 @@ const SYSUSERS: &str = include_str!("../../../configs/sysusers.conf");
 const BINARY: &str = "/usr/local/bin/kube-vip";
 const THIS_BINARY: &str = "/proc/self/exe";
 pub(super) const CONFIG_DIRECTORY: &str = "/etc/kube-vip";
-/// The configuration before the last one that `install` has brought.
+/// The configuration before the last one that `install` or `join` has brought.
 const OLD_CONFIG_PATH: &str = "/etc/kube-vip/config.yaml.old";
 /// Locked while `install` or `uninstall` changes something. It stays if they don't come to their end.
 const LOCK_FILE: &str = "/run/kube-vip-install.lock";
@@ -85,82 +83,41 @@ pub(super) fn install(file: &CheckedFile) -> Outcome {
     let config = checks::check_would_start(file)?;
     let lock = Lock::take()?;
 
-    // After a change that has broken the node, the state before that change stays the way back.
-    let current = socket::query_node_status(&config.control_socket).ok();
-    let last_good = current.as_ref().and_then(|current| outcome::recall(current, &config));
-    let backup = if last_good.is_some() { Backup::Keep } else { Backup::Replace };
-    let before = last_good.or(current);
-
+    let mut change = ConfigChange::begin(&config);
     let was_running = systemd::is_running();
     let old_version = describe_old_version(was_running.then_some(&config));
-    // `None` unless the configuration is about to be replaced by a different one.
-    let old_text = fs::read(DEFAULT_CONFIG_PATH).ok().filter(|old| old != config.text.as_bytes());
-    let has_new_units = write_files(Some(&config), backup)?;
+    let has_new_units = write_files(Some(&mut change))?;
 
+    let mut way_back = if change.replaces_file() {
+        format!("run `sudo kube-vip install -c {OLD_CONFIG_PATH}`")
+    } else {
+        format!("undo any change in {DEFAULT_CONFIG_PATH}, and run `sudo kube-vip install`")
+    };
     let has_new_binary = !systemd::runs_this_binary();
-    let needs_restart =
-        has_new_units || lock.was_abandoned || has_new_binary || !can_reload(&config);
-    if needs_restart {
-        if let Err(failure) = restart(&config, was_running) {
-            if old_text.is_some() {
-                print(&format!("To go back, {}.", describe_way_back()));
+    if has_new_units || lock.was_abandoned || has_new_binary || !change.can_reload() {
+        // After a failure, the lock file stays, so that the next `install` restarts the unit again.
+        restart(&config, was_running).inspect_err(|_| {
+            if change.replaces_file() {
+                advise(&format!("To go back, {way_back}."));
             }
-            // The lock file stays, so that the next `install` restarts the unit again.
-            return Err(failure);
-        }
+        })?;
 
         lock.finish();
         print_versions(old_version);
         wait::wait_for_cluster(&config.control_socket);
     } else {
-        let reloaded = reload(&config, old_text.as_deref());
+        // The checks have printed the warnings already.
+        let reloaded = change.reload();
         lock.finish();
         reloaded?;
         print(&format!("{} is installed and runs already.", version()));
         wait::wait_for_holders(&config.control_socket);
     }
 
-    let mut way_back = match old_text {
-        Some(_) => describe_way_back(),
-        None => {
-            format!("undo any change in {DEFAULT_CONFIG_PATH}, and run `sudo kube-vip install`")
-        }
-    };
     if has_new_binary {
         way_back += ", if necessary with the previous binary";
     }
-    report_outcome(before.as_ref(), &config, &way_back)
-}
-
-fn describe_way_back() -> String {
-    format!("run `sudo kube-vip install -c {OLD_CONFIG_PATH}`")
-}
-
-/// Prints the state of the cluster. Fails if this node could serve `before`, and can't now.
-fn report_outcome(before: Option<&NodeStatus>, config: &Config, way_back: &str) -> Outcome {
-    if has_broken_node(before, config, way_back) {
-        return Ok(ProgramExit::NoAnswer);
-    }
-    wait::print_summary(&config.control_socket)
-}
-
-/// Returns true, and says how to go back, if this node could serve `before`, and can't now.
-fn has_broken_node(before: Option<&NodeStatus>, config: &Config, way_back: &str) -> bool {
-    outcome::wait_for_checks(config);
-    let fault = before.and_then(|before| outcome::find_new_fault(before, config));
-    let (Some(last_good), Some(fault)) = (before, fault) else {
-        outcome::forget(config);
-        return false;
-    };
-
-    outcome::remember(last_good, config);
-    // A node that doesn't answer offers no file anyway.
-    let _ = socket::send_request(&config.control_socket, &ControlRequest::BlameFile);
-    eprintln!(
-        "kube-vip: this node could serve before, but now {}.\nDon't make this change on the other nodes. To go back, {way_back}.",
-        to_printable(&fault)
-    );
-    true
+    change.judge(&way_back, wait::print_summary)
 }
 
 /// Installs the binary and the units. systemd doesn't start them before there is a configuration.
@@ -174,11 +131,11 @@ fn install_without_config() -> Outcome {
 
     let lock = Lock::take()?;
     let old_version = describe_old_version(None);
-    write_files(None, Backup::Keep)?;
+    write_files(None)?;
     lock.finish();
 
     print_versions(old_version);
-    Ok(print(
+    Ok(advise(
         "It doesn't run yet, because it has no configuration. Type one of these:
   sudo kube-vip init --vip ADDRESS   on the first machine, with an unused address
   sudo kube-vip join ADDRESS         on the others, with the first machine's address
@@ -218,36 +175,35 @@ pub(super) fn start_command() -> String {
     format!("sudo {} {command}", own_command())
 }
 
-/// Returns the name of this program for commands that are suggested to the user. A name like
-/// `./kube-vip` is kept as it was typed, because the binary may not be installed yet.
-pub(super) fn own_command() -> String {
-    std::env::args().next().filter(|name| name.starts_with("./")).unwrap_or("kube-vip".to_owned())
-}
-
 /// Brings the files and the user up to date, and enables the unit. Returns true if a unit file has
 /// changed.
-fn write_files(config: Option<&Config>, backup: Backup) -> Result<bool, Failure> {
+fn write_files(change: Option<&mut ConfigChange>) -> Result<bool, Failure> {
+    let config = change.as_ref().map(|change| change.config);
     let units = UnitChanges::find(config);
-    let staged = StagedFiles::write(&units, config, backup)
-        .map_err(|why| format!("{why}. The service wasn't changed"))?;
+
+    let write_private = |path, text: &[u8]| StagedFile::write(path, text, 0o600);
+    let unchanged = |why| format!("{why}. The service wasn't changed");
+    let program_files = stage_program(&units).map_err(unchanged)?;
+    let config_files = change.map_or(Ok(Vec::new()), |change| change.stage(write_private));
+    let config_files = config_files.map_err(unchanged)?;
 
     create_user()?;
     if let Some(config) = config {
-        share_files(config, staged.config.as_ref())?;
+        share_files(config, &config_files)?;
     }
 
     // The unit must be able to start after each step. So unit files, which may grant permissions
     // that the new configuration needs, are put in place before the configuration. A drop-in whose
     // permissions only the old configuration needs is removed last.
     let has_new_units = !units.to_write.is_empty() || systemd::needs_daemon_reload();
-    for file in staged.binary.into_iter().chain(staged.units) {
+    for file in program_files {
         file.put_in_place()?;
     }
     if has_new_units {
         run_command(&["systemctl", "daemon-reload"])?;
     }
 
-    for file in staged.old_config.into_iter().chain(staged.config) {
+    for file in config_files {
         file.put_in_place()?;
     }
     if units.removes_drop_in {
@@ -265,49 +221,17 @@ fn write_files(config: Option<&Config>, backup: Backup) -> Result<bool, Failure>
     Ok(has_new_units || units.removes_drop_in)
 }
 
-/// What happens to [`OLD_CONFIG_PATH`] when the configuration is replaced.
-#[derive(Clone, Copy, PartialEq)]
-enum Backup {
-    Replace,
-    Keep,
-}
-
-/// The files that differ from those in place.
-#[derive(Default)]
-struct StagedFiles {
-    binary: Option<StagedFile>,
-    units: Vec<StagedFile>,
-    old_config: Option<StagedFile>,
-    config: Option<StagedFile>,
-}
-
-impl StagedFiles {
-    fn write(
-        units: &UnitChanges,
-        config: Option<&Config>,
-        backup: Backup,
-    ) -> Result<Self, OsError> {
-        let mut staged = Self::default();
-        if !systemd::has_package() && !is_binary_in_place() {
-            let bytes = fs::read(THIS_BINARY).map_err(|e| OsError::new("read this binary", e))?;
-            staged.binary = Some(StagedFile::write(BINARY, &bytes, 0o755)?);
-        }
-        for unit in &units.to_write {
-            staged.units.push(StagedFile::write(unit.path, unit.text.as_bytes(), 0o644)?);
-        }
-
-        let Some(config) = config else { return Ok(staged) };
-        let new = config.text.as_bytes();
-        match fs::read(DEFAULT_CONFIG_PATH) {
-            Ok(old) if old == new => return Ok(staged),
-            Ok(_) if backup == Backup::Keep && Path::new(OLD_CONFIG_PATH).exists() => {}
-            Ok(old) => staged.old_config = Some(StagedFile::write(OLD_CONFIG_PATH, &old, 0o600)?),
-            Err(e) if e.kind() == ErrorKind::NotFound => {}
-            Err(e) => return Err(OsError::for_file("read", DEFAULT_CONFIG_PATH.as_ref(), e)),
-        }
-        staged.config = Some(StagedFile::write(DEFAULT_CONFIG_PATH, new, 0o600)?);
-        Ok(staged)
+/// Returns the binary and the units, as far as they differ from those in place.
+fn stage_program(units: &UnitChanges) -> Result<Vec<StagedFile>, OsError> {
+    let mut staged = Vec::new();
+    if !systemd::has_package() && !is_binary_in_place() {
+        let bytes = fs::read(THIS_BINARY).map_err(|e| OsError::new("read this binary", e))?;
+        staged.push(StagedFile::write(BINARY, &bytes, 0o755)?);
     }
+    for unit in &units.to_write {
+        staged.push(StagedFile::write(unit.path, unit.text.as_bytes(), 0o644)?);
+    }
+    Ok(staged)
 }
 
 /// Returns true if [`BINARY`] is a copy of this binary.
@@ -319,11 +243,8 @@ fn is_binary_in_place() -> bool {
 }
 
 fn is_this_binary(path: &str) -> bool {
-    file_size(path) == file_size(THIS_BINARY) && fs::read(path).ok() == fs::read(THIS_BINARY).ok()
-}
-
-fn file_size(path: &str) -> Option<u64> {
-    fs::metadata(path).ok().map(|meta| meta.len())
+    let size = |path| fs::metadata(path).ok().map(|meta| meta.len());
+    size(path) == size(THIS_BINARY) && fs::read(path).ok() == fs::read(THIS_BINARY).ok()
 }
 
 fn has_unit_user() -> bool {
@@ -339,14 +260,14 @@ fn create_user() -> Result<(), Failure> {
     run_command(&command)
 }
 
-/// Lets the unit read its configuration and its secret.
-fn share_files(config: &Config, new_config: Option<&StagedFile>) -> Result<(), OsError> {
-    let config_file = new_config.map_or(Path::new(DEFAULT_CONFIG_PATH), StagedFile::temporary_path);
+/// Lets the unit read its secret, and the `staged` configurations or else the one in place.
+fn share_files(config: &Config, staged: &[StagedFile]) -> Result<(), OsError> {
     let (_, group) = capabilities::find_user(UNIT_USER)
         .map_err(|e| OsError::new("find the user of the service", e))?;
 
-    let secret_file = checks::secret_file(config);
-    for file in [config_file].into_iter().chain(secret_file) {
+    let in_place = staged.is_empty().then_some(Path::new(DEFAULT_CONFIG_PATH));
+    let configs = staged.iter().map(StagedFile::temporary_path).chain(in_place);
+    for file in configs.chain(checks::secret_file(config)) {
         share_file(file, group)
             .map_err(|e| OsError::for_file("let the group kube-vip read", file, e))?;
     }

@@ -1,6 +1,7 @@
 //! Finds out whether an installation or a reload has left this node unable to serve.
 
 use super::wait::POLL_INTERVAL;
+use crate::cli::additions::{CONNECT_TIMEOUT, MAX_TRIED_BACKENDS, list_like};
 use crate::cli::print;
 use kube_vip_common::encoding;
 use kube_vip_config::{BalancerConfig, Config, text_fingerprint};
@@ -19,9 +20,6 @@ use std::time::Duration;
 const CHECKS_TIMEOUT: Duration = Duration::from_mins(2);
 /// A new fault only counts if it lasts this long. A service may start together with kube-vip.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Limits the wait for a load balancer whose backends don't answer at all.
-const MAX_TRIED_BACKENDS: usize = 8;
 
 /// Waits until each health check of the running node has passed once, or has failed for good.
 pub(super) fn wait_for_checks(config: &Config) {
@@ -150,12 +148,7 @@ fn has_lost_backends(before: &NodeStatus, after: &NodeStatus, balancer: &Balance
 
 /// Returns the backends that this node would use for a load balancer with this name or port.
 fn list_backends(status: &NodeStatus, like: &BalancerStatus) -> Vec<SocketAddr> {
-    let balancers = status
-        .machine
-        .balancers
-        .iter()
-        .filter(|balancer| balancer.name == like.name || balancer.listen == like.listen);
-    balancers
+    list_like(status, like)
         .flat_map(|balancer| &balancer.backends)
         .filter(|backend| backend.takes_clients() && backend.state != BackendState::Passive)
         .filter_map(|backend| backend.address)

@@ -1,6 +1,7 @@
 //! Files that are written beside their place first. A full disk then shows before anything has changed,
 //! and a crash leaves the old file or the new one.
 
+use crate::cli::args::DEFAULT_CONFIG_PATH;
 use crate::cli::print;
 use kube_vip_common::os_error::OsError;
 use kube_vip_sys::file::create_parent;
@@ -29,12 +30,12 @@ impl StagedFile {
         Ok(staged)
     }
 
-    /// Writes the next content of an existing file, with that file's mode and group.
-    pub(super) fn write_like_old(path: &'static str, bytes: &[u8]) -> Result<Self, OsError> {
-        let old = fs::metadata(path).map_err(|e| OsError::for_file("read", path.as_ref(), e))?;
-        let staged = Self::write(path, bytes, old.mode())?;
-        lchown(&staged.temporary, None, Some(old.gid()))
-            .map_err(|e| OsError::for_file("write", staged.path, e))?;
+    /// Like [`Self::write`], with the owner, group and mode that the configuration has now.
+    pub(super) fn write_like_config(path: &'static str, bytes: &[u8]) -> Result<Self, OsError> {
+        let failed = |error| OsError::for_file("write", path.as_ref(), error);
+        let model = fs::metadata(DEFAULT_CONFIG_PATH).map_err(failed)?;
+        let staged = Self::write(path, bytes, model.mode())?;
+        lchown(&staged.temporary, Some(model.uid()), Some(model.gid())).map_err(failed)?;
         Ok(staged)
     }
 

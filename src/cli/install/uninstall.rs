@@ -8,16 +8,19 @@ use super::{
 };
 use crate::cli::args::{DEFAULT_CONFIG_PATH, UninstallArgs};
 use crate::cli::control::list_sockets_of_this_network;
+use crate::cli::files::list_directory;
 use crate::cli::start::describe_cleanup;
 use crate::cli::{Failure, Outcome, load_config, print};
 use kube_vip_common::os_error::OsError;
-use kube_vip_common::secret::DEFAULT_SECRET_PATH;
 use kube_vip_config::{Config, RUNTIME_DIR, STATE_ROOT};
 use kube_vip_keeper as keeper;
+use kube_vip_sys::capabilities::find_user;
 use kube_vip_sys::file::create_parent;
+use kube_vip_sys::writers::quote_path;
 use nix::unistd::Group;
 use std::fs;
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 
 /// What the archive of a release has besides the binary; see scripts/lib/archive.sh.
 const RELEASE_FILES: [&str; 6] = [
@@ -30,6 +33,10 @@ const RELEASE_FILES: [&str; 6] = [
 ];
 /// The Ansible role keeps its download, and during a play the previous binary.
 const ROLE_FILES: [&str; 2] = ["/usr/local/bin/kube-vip.new", "/usr/local/bin/kube-vip.old"];
+/// The files of kube-vip in [`CONFIG_DIRECTORY`], and what it or its Ansible role appends for a copy.
+const OWN_FILES: [&str; 5] =
+    ["config.yaml", "secret", UNIT_NAME, DRAIN_UNIT_NAME, "10-programs.conf"];
+const COPY_ENDINGS: [&str; 5] = ["", ".old", ".new", ".installing", ".old.installing"];
 /// `systemctl enable` creates this link.
 const BOOT_LINK: &str = "/etc/systemd/system/multi-user.target.wants/kube-vip.service";
 
@@ -55,7 +62,7 @@ pub(in crate::cli) fn run(args: &UninstallArgs) -> Outcome {
     remove_units(args.purge)?;
     remove(RUNTIME_DIR)?;
     if args.purge {
-        purge()?;
+        purge(config.as_ref())?;
     }
 
     // The binary goes last, so that this command can be typed again after a failure.
@@ -69,7 +76,7 @@ pub(in crate::cli) fn run(args: &UninstallArgs) -> Outcome {
     }
     lock.finish();
 
-    print_what_is_left(config.as_ref());
+    print_what_is_left(config.as_ref(), args);
     Ok(print("kube-vip is removed from this machine."))
 }
 
@@ -134,15 +141,28 @@ fn copy_privately(from: &Path, to: &Path) -> std::io::Result<()> {
     kube_vip_sys::file::replace_private_file(to, &text)
 }
 
-/// Removes the configuration, the secret, the state, the user and its group.
-fn purge() -> Result<(), Failure> {
-    // The secret and the configuration are removed by name, because their directory may be a
-    // symbolic link, of which `remove` keeps the target. If they stayed, a future group that reuses
-    // the ID of kube-vip's group could read them.
-    remove(DEFAULT_SECRET_PATH)?;
-    remove(DEFAULT_CONFIG_PATH)?;
-    remove(CONFIG_DIRECTORY)?;
+/// Removes the configuration, the secret, their copies, the state, the user and its group.
+fn purge(config: Option<&Config>) -> Result<(), Failure> {
+    for (name, ending) in OWN_FILES.iter().flat_map(|name| COPY_ENDINGS.map(|end| (name, end))) {
+        remove(format!("{CONFIG_DIRECTORY}/{name}{ending}"))?;
+    }
+    let secret_file = config.and_then(|config| config.secret_file.as_ref());
+    if let Some(file) = secret_file.filter(|file| file.starts_with(CONFIG_DIRECTORY)) {
+        remove(file)?;
+    }
     remove(STATE_ROOT)?;
+
+    let others: Vec<PathBuf> = list_directory(CONFIG_DIRECTORY).collect();
+    for path in &others {
+        print(&format!("Kept {}, which kube-vip hasn't written.", quote_path(path)));
+    }
+    if others.is_empty() {
+        remove(CONFIG_DIRECTORY)?;
+    }
+    if others.iter().any(|path| may_belong_to_unit(path)) {
+        print(&format!("Kept the user {UNIT_USER}, so that no other user gets its files."));
+        return Ok(());
+    }
 
     if has_unit_user() {
         run_command(&["userdel", UNIT_USER])?;
@@ -154,9 +174,14 @@ fn purge() -> Result<(), Failure> {
     Ok(())
 }
 
-fn print_what_is_left(config: Option<&Config>) {
+fn may_belong_to_unit(path: &Path) -> bool {
+    let (Ok(meta), Ok((uid, gid))) = (path.metadata(), find_user(UNIT_USER)) else { return false };
+    meta.is_dir() || meta.uid() == uid.as_raw() || meta.gid() == gid.as_raw()
+}
+
+fn print_what_is_left(config: Option<&Config>, args: &UninstallArgs) {
     for path in [CONFIG_DIRECTORY, STATE_ROOT, DROP_IN_DIRECTORY] {
-        if Path::new(path).exists() {
+        if Path::new(path).exists() && !args.purge {
             print(&format!("Kept {path}, for the next `install`. Otherwise, remove it."));
         }
     }

@@ -1,6 +1,6 @@
 //! Waits until a node that has just started does its part, and says what it waits for.
 
-use crate::cli::{Outcome, print};
+use crate::cli::{Outcome, advise, print};
 use kube_vip_common::text::{join_with, to_printable};
 use kube_vip_control::protocol::OutputFormat;
 use kube_vip_control::socket;
@@ -117,11 +117,11 @@ pub(super) fn print_summary(socket: &Path) -> Outcome {
     // The first node of a new cluster has no quorum yet, and nothing is wrong with that.
     let status = socket::query_node_status(socket)?;
     if status.voters.is_empty() && Awaited::find(&status) == Some(Awaited::Nodes) {
-        return Ok(print(&format!(
+        return Ok(advise(&format!(
             "This node waits for {}. Install kube-vip there. If it runs already, `sudo kube-vip status` says what is wrong.",
             list_missing(&status)
         )));
     }
 
-    Ok(print(&socket::query_status(socket, OutputFormat::Summary)?.text))
+    Ok(advise(&socket::query_status(socket, OutputFormat::Summary)?.text))
 }

@@ -7,7 +7,7 @@ use super::{
 use crate::cli::args::{DEFAULT_CONFIG_PATH, InitArgs, sets_key};
 use crate::cli::check::FIREWALLD_DIRECTORY;
 use crate::cli::files::list_directory;
-use crate::cli::install::own_command;
+use crate::cli::own_command;
 use crate::cli::{Failure, Outcome, ProgramExit, print, usage_error};
 use kube_vip_cluster::peers::joining::{JoinListener, JoiningNode};
 use kube_vip_cluster::peers::{ConnectionError, ProtocolError};
@@ -97,9 +97,9 @@ pub(crate) fn run_init(args: &InitArgs) -> Outcome {
 /// Starts this node at once. The other machines of `--nodes` can join later.
 fn set_up_with_listed_nodes(overrides: Vec<KeyOverride>) -> Outcome {
     let text = if io::stdin().is_terminal() {
-        render_file_interactively(overrides)
+        render_file_interactively(overrides)?
     } else {
-        config::render_file(&overrides)
+        config::render_file(&overrides)?
     };
     let config = check_new_file(&text)?;
     check_possible()?;
@@ -194,9 +194,9 @@ fn redirect_for_dns_server(vips: &[FlaggedVip]) -> Option<KeyOverride> {
 }
 
 /// Returns the text of the configuration, with `lockAddress` if that is needed and the user names one.
-fn render_file_interactively(mut overrides: Vec<KeyOverride>) -> String {
-    let text = config::render_file(&overrides);
-    let Some(router) = find_router_without_ipv6(&text) else { return text };
+fn render_file_interactively(mut overrides: Vec<KeyOverride>) -> Result<String, Failure> {
+    let text = config::render_file(&overrides)?;
+    let Some(router) = find_router_without_ipv6(&text) else { return Ok(text) };
     print(&format!(
         "The router {router} doesn't answer over IPv6. To fail over, two machines then need one more address of its network, which no machine has."
     ));
@@ -205,12 +205,12 @@ fn render_file_interactively(mut overrides: Vec<KeyOverride>) -> String {
         let answer =
             ask("An unused IPv4 address outside the DHCP range (or Enter, for no failover):");
         if answer.is_empty() {
-            return text;
+            return Ok(text);
         }
         let Ok(lock_address) = answer.parse() else { continue };
 
         overrides.push(KeyOverride::flag("lockAddress", &answer));
-        let text_with_lock = config::render_file(&overrides);
+        let text_with_lock = config::render_file(&overrides)?;
         overrides.pop();
 
         let checked = check_new_file(&text_with_lock);
@@ -223,7 +223,7 @@ fn render_file_interactively(mut overrides: Vec<KeyOverride>) -> String {
         } else if let Err(why) = located {
             print(&why.to_string());
         } else {
-            return text_with_lock;
+            return Ok(text_with_lock);
         }
     }
 }
@@ -308,7 +308,7 @@ fn set_up_with_joining_nodes(mut overrides: Vec<KeyOverride>, node_address: IpAd
     drop(join_listener); // kube-vip itself needs the port.
 
     overrides.push(KeyOverride::flag("nodes", &format_nodes(node_address, &joining_nodes)));
-    let text = render_file_interactively(overrides);
+    let text = render_file_interactively(overrides)?;
     check_new_file(&text)?;
 
     // The other machines get the file first, because a node that starts alone has to wait for them.

@@ -84,8 +84,14 @@ fn update(file: &CheckedFile, secret: &ClusterSecret, old: Option<&Config>) -> O
     } else {
         install::replace_config(resolved)
     };
+    let is_unedited = || {
+        secret::read_secrets(Some(DEFAULT_SECRET_PATH.as_ref()))
+            .is_ok_and(|now| now.all == [secret.clone()])
+    };
     match outcome {
-        Err(_) if has_replaced_secret => rename(OLD_SECRET_PATH, DEFAULT_SECRET_PATH)?,
+        Err(_) if has_replaced_secret && is_unedited() => {
+            rename(OLD_SECRET_PATH, DEFAULT_SECRET_PATH)?
+        }
         Ok(ProgramExit::NoAnswer) if has_replaced_secret => {
             eprintln!("Before that, run `sudo mv {OLD_SECRET_PATH} {DEFAULT_SECRET_PATH}`.");
         }

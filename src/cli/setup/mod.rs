@@ -130,8 +130,7 @@ fn start_node() -> Outcome {
     }
 
     let file = Path::new(DEFAULT_CONFIG_PATH);
-    preflight::check_file_owner(file)?;
-    let resolved = preflight::load(file, &preflight::environment())?;
+    let resolved = preflight::load_trusted::<Failure>(file, &preflight::environment())?;
     preflight::check_machine(resolved, None)?;
     Ok(print(&format!("This machine is configured. Start kube-vip with: {}", start_command())))
 }

@@ -131,6 +131,13 @@ pub fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> bo
     wait_for(what, limit, || condition().then_some(()));
 }
 
+/// Waits until a new file gets a later date than all earlier ones. Nodes compare whole seconds.
+pub fn wait_for_next_second() {
+    let date_of_new_file = || sh(&format!("touch {LAB_DIR}/now; stat -c %Z {LAB_DIR}/now"));
+    let before = date_of_new_file();
+    wait_until("the next second begins", secs(10), || date_of_new_file() != before);
+}
+
 /// Panics with `what` if `condition` returns a value within `span`. For things that
 /// must not happen.
 #[track_caller]

@@ -17,8 +17,10 @@ use kube_vip_keeper::ToKeeper;
 use kube_vip_preflight::{self as preflight, Runnable, Running};
 use kube_vip_status::{ChangeTimes, Problem};
 use kube_vip_sys::programs::launcher;
+use kube_vip_sys::writers::quote_path;
 use kube_vip_sys::{reactor, runtime};
 use log::{error, info, warn};
+use nix::unistd::{Group, getegid};
 use smol::lock::MutexGuardArc;
 use std::fs::File;
 use std::io::ErrorKind;
@@ -120,6 +122,7 @@ impl Daemon {
             changes += "the secret";
         }
 
+        let details = diff::describe_changes(&running, &new);
         self.apply_config(new, inventory).await.map_err(|error| in_file(&running, error))?;
         self.node.files_changed_at.set(changed_at);
         self.node.is_file_blamed.set(false);
@@ -128,7 +131,7 @@ impl Daemon {
             warn!("{warning}");
         }
 
-        let file = running.file.display();
+        let file = running.source();
         let summary = if changes.is_empty() {
             format!("{file}: nothing has changed")
         } else {
@@ -140,7 +143,7 @@ impl Daemon {
         if has_new_secrets {
             self.wait_for_reconnections().await;
         }
-        Ok(Reloaded { warnings, summary })
+        Ok(Reloaded { warnings, summary, details })
     }
 
     /// Waits a moment for all peers to be connected again.
@@ -213,25 +216,18 @@ impl Daemon {
         reading.await.ok()?
     }
 
-    /// Applies a new configuration to the load balancer, the keeper and the node, in this order.
+    /// Does all that can fail: opens the new ports, and asks the keeper. Only then does anything change.
     async fn apply_config(&self, new: Config, inventory: Inventory) -> Result<(), ReloadError> {
-        let running = self.config();
-        check_page_port(&running, &new)?;
-        self.balancer.apply_config((&new).into()).await?;
+        check_page_port(&self.config(), &new)?;
 
-        let fingerprint = text_fingerprint(&new.text);
-        let keeper_result = self.node.reload_keeper(ToKeeper::Reload { fingerprint }).await;
-        // The keeper's error only matters if a setting that the keeper uses has changed. Any other
-        // change works without the keeper, so it is applied despite the error.
-        if let Err(why) = keeper_result
-            && self.node.concerns_keeper(&new, &inventory)
-        {
-            // This only fails if another program has taken an old port meanwhile.
-            if let Err(error) = self.balancer.apply_config((&*running).into()).await {
-                error!("the load balancers keep the refused file until the next reload: {error}");
+        let ask_keeper = async {
+            if !self.node.concerns_keeper(&new, &inventory) {
+                return Ok(());
             }
-            return Err(why);
-        }
+            let fingerprint = text_fingerprint(&new.text);
+            self.node.reload_keeper(ToKeeper::Reload { fingerprint }).await
+        };
+        self.balancer.apply_config((&new).into(), ask_keeper).await?;
 
         self.node.configure(Rc::new(new), inventory);
         Ok(())
@@ -240,7 +236,7 @@ impl Daemon {
 
 /// Adds the name of the file to an error.
 fn in_file(config: &Config, error: ReloadError) -> ReloadError {
-    ReloadError::InFile(config.file.clone(), Box::new(error))
+    ReloadError::InFile(config.source(), Box::new(error))
 }
 
 /// Returns the lines that are neither blank nor a comment.
@@ -251,16 +247,27 @@ fn lines_with_settings(text: &str) -> impl Iterator<Item = &str> {
 /// Reads and checks the file and the secrets. Blocks.
 fn load_config(running: Running) -> Result<LoadedFile, ReloadError> {
     let file = &running.config.file;
-    // Give missing permissions an error of their own: the file was read as root at the start, but
-    // the daemon no longer runs as root. Other errors are left to the calls below.
     if File::open(file).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied) {
-        return Err(ReloadError::NotReadable { file: file.clone() });
+        return Err(explain_unreadable(file));
     }
-    preflight::check_file_owner(file)?;
 
-    let loaded = preflight::load(file, &running.config.overrides)?;
+    let loaded = preflight::load_trusted::<ReloadError>(file, &running.config.overrides)?;
     let runnable = preflight::check_machine(loaded, Some(running))?;
     Ok(LoadedFile { changed_at: read_change_times(&runnable.config), runnable })
+}
+
+/// Returns the error for a file that the daemon may not read. It only advises a restart that would work.
+fn explain_unreadable(file: &Path) -> ReloadError {
+    if let Err(untrusted) = preflight::check_file_owner(file) {
+        return untrusted.into();
+    }
+    if preflight::start_reads_more() {
+        return ReloadError::NotReadable { file: file.to_owned() };
+    }
+
+    let gid = getegid();
+    let group = Group::from_gid(gid).ok().flatten().map_or(gid.to_string(), |group| group.name);
+    ReloadError::Forbidden { file: quote_path(file), group }
 }
 
 /// Returns when the configuration file and the file of secrets were last written. Blocks.
@@ -269,8 +276,10 @@ pub(super) fn read_change_times(config: &Config) -> ChangeTimes {
     ChangeTimes { file: read_change_time(&config.file), secrets: read_change_time(secret_file) }
 }
 
+/// A backup that `cp -a` or `mv` has restored keeps its old mtime, but gets a new ctime.
 fn read_change_time(file: &Path) -> Option<u64> {
-    file.metadata().ok()?.mtime().try_into().ok()
+    let meta = file.metadata().ok().filter(|meta| meta.is_file())?;
+    meta.mtime().max(meta.ctime()).try_into().ok()
 }
 
 /// Refuses to move the page to a port that another program uses.

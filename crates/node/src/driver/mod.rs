@@ -14,8 +14,8 @@ use crate::error::{NodeError, ReloadError};
 use crate::history::SharedHistory;
 use crate::inventory::{Inventory, Voters};
 use crate::pair::Pair;
-use crate::report::hook_files::HookFiles;
 use crate::report::log_lines::{self, VipLog};
+use crate::report::own_files::OwnFiles;
 use crate::{Node, settings, stored};
 use kube_vip_balancer::HealthSummary;
 use kube_vip_cluster::peers::PeerTransport;
@@ -117,7 +117,7 @@ impl Node {
             clients: Clients::default(),
             hooks: RefCell::default(),
             hook_programs: RefCell::default(),
-            hook_files: HookFiles::default(),
+            own_files: OwnFiles::default(),
             spread: Rc::default(),
             health: RefCell::default(),
             hold_deadlines: Default::default(),
@@ -187,16 +187,10 @@ impl Node {
         self.notify_change();
     }
 
-    /// Returns true if the new `config` or `inventory` differs from the running one in a setting
-    /// that the keeper uses.
+    /// Returns true if the keeper would do something else with the new `config` and `inventory`.
     pub(crate) fn concerns_keeper(&self, config: &Config, inventory: &Inventory) -> bool {
-        let old_config = self.config();
-        let old_inventory = self.inventory();
-        old_inventory.vips != inventory.vips
-            || old_inventory.peers != inventory.peers
-            || old_config.interface != config.interface
-            || old_config.lease != config.lease
-            || old_config.lock_address != config.lock_address
+        let running = settings::keeper_config(&self.config(), &self.inventory());
+        !running.acts_like(settings::keeper_config(config, inventory))
     }
 
     /// Sends [`ToKeeper::Reload`] or one of its relatives, and waits for the reply. The keeper
@@ -226,6 +220,7 @@ impl Node {
     /// configuration, which this call would then overwrite.
     pub(crate) fn configure(&self, config: Rc<Config>, inventory: Inventory) {
         let has_new_bootstrap = inventory.bootstrap() != self.inventory().bootstrap();
+        self.history.note_vip_changes(&self.inventory(), &inventory);
         self.config.replace(config);
         self.inventory.replace(Rc::new(inventory));
         self.configure_core();

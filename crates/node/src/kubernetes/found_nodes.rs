@@ -211,13 +211,8 @@ impl Registration {
             return Ok(());
         }
 
-        let keeper_result = node.reload_keeper(ToKeeper::ReloadLists).await;
-        // The keeper's error only matters if a setting that the keeper uses has changed. Any other
-        // change works without the keeper, so it is applied despite the error.
-        if let Err(why) = keeper_result
-            && node.concerns_keeper(&node.config(), &new)
-        {
-            return Err(why);
+        if node.concerns_keeper(&node.config(), &new) {
+            node.reload_keeper(ToKeeper::ReloadLists).await?;
         }
 
         log_change(&old, &new);

@@ -3,8 +3,8 @@
 //! Nothing here changes the node.
 
 pub(crate) mod facts; // what this node says about itself
-pub(crate) mod hook_files; // hooks whose programs can't run
 pub(crate) mod log_lines; // the log lines about VIPs
+pub(crate) mod own_files; // files that would fail a hook or the next start
 pub(crate) mod peers; // counters, and what the others say
 
 use crate::Node;

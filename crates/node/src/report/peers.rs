@@ -1,6 +1,6 @@
 //! Reports, which a node only writes when somebody asks. They are shown, and change nothing.
 
-use super::{facts, hook_files};
+use super::{facts, own_files};
 use crate::Node;
 use kube_vip_common::ip_network::format_node_address;
 use kube_vip_holds::NodeId;
@@ -33,13 +33,13 @@ pub(crate) async fn fetch_reports(node: &Node) -> Reports {
     let mut reports = Reports::new();
     // Read the local counters while the peers' answers are on their way.
     let balancers = read_balancers(node).await;
-    let hook_problems = hook_files::find_problems(node).await;
+    let file_problems = own_files::find_problems(node).await;
     for (id, query) in queries {
         if let Ok(Some(report)) = query.await {
             reports.insert(id, report);
         }
     }
-    reports.insert(node.me.clone(), build_report(node, balancers, &hook_problems));
+    reports.insert(node.me.clone(), build_report(node, balancers, &file_problems));
     reports
 }
 
@@ -51,18 +51,18 @@ pub(super) fn last_facts(node: &Node) -> Reports {
 }
 
 pub(crate) async fn own_report(node: &Node) -> NodeReport {
-    let hook_problems = hook_files::find_problems(node).await;
-    build_report(node, read_balancers(node).await, &hook_problems)
+    let file_problems = own_files::find_problems(node).await;
+    build_report(node, read_balancers(node).await, &file_problems)
 }
 
 /// Builds this node's report: its facts, and for how long each VIP has been held or failing.
 fn build_report(
     node: &Node,
     balancers: Vec<BalancerStatus>,
-    hook_problems: &[Problem],
+    file_problems: &[Problem],
 ) -> NodeReport {
     let mut facts = facts::collect(node);
-    facts.problems.extend(hook_problems.iter().map(|problem| problem.report(&node.me)));
+    facts.problems.extend(file_problems.iter().map(|problem| problem.report(&node.me)));
     facts.problems.truncate(facts::MAX_PROBLEMS);
 
     let mut report = NodeReport {
