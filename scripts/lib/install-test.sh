@@ -327,6 +327,14 @@ install_refused() {
     on refuse1 sed -i s/vip:8082/8082/ /tmp/bad.yaml
     is_refused refuse1 'kube-vip install -c /tmp/bad.yaml' "can't listen on 127.0.0.1:8082"
 
+    on refuse1 systemd-run --quiet systemd-socket-activate -l '[::1]:8083' true
+    wait_for 'the port is taken' 10 on refuse1 grep -q :1F93 /proc/net/tcp6
+    on refuse1 sed -i s/8082/0.0.0.0:8083/ /tmp/bad.yaml
+    directory=/tmp/old typed refuse1 './kube-vip install -c config.yaml'
+    typed refuse1 'kube-vip install -c /tmp/bad.yaml'
+    on refuse1 sed -i s/0.0.0.0:8083/8083/ /tmp/bad.yaml
+    is_refused refuse1 'kube-vip install -c /tmp/bad.yaml' "can't listen on [::1]:8083"
+
     on refuse1 mv "$config.old" "$config"
     reload refuse1
     on refuse1 sh -c "chgrp root $config"

@@ -1,20 +1,25 @@
 //! Tries the interfaces, ports and backends that a file adds to a running node.
 
 use kube_vip_balancer::find_listen_problem;
+use kube_vip_balancer::health::describe_io_error;
 use kube_vip_common::text::to_printable;
 use kube_vip_config::{BalancerConfig, BindAddress, Config, VipConfig};
 use kube_vip_control::{page, socket};
 use kube_vip_preflight as preflight;
-use kube_vip_status::{BalancerStatus, NodeStatus, VipStatus};
-use kube_vip_sys::host;
+use kube_vip_status::{BackendStatus, BalancerStatus, NodeStatus, VipStatus};
+use kube_vip_sys::clock::{Instant, now};
+use kube_vip_sys::{host, tcp};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use std::collections::HashSet;
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Limits the wait for backends that don't answer at all.
-pub(super) const MAX_TRIED_BACKENDS: usize = 8;
+/// How many new backends without a health check are tried. Each needs a descriptor.
+const MAX_CONNECTS: usize = 256;
 /// The column `st` of a listening socket in /proc/net/tcp.
 const LISTENING: &str = "0A";
 
@@ -57,14 +62,18 @@ pub(super) fn find_port_problem(
         let vips: Vec<IpAddr> = config.vips.iter().map(|vip| vip.address).collect();
         return find_listen_problem(wanted, &vips);
     }
-    if !wanted.bind.is_wildcard() || in_use.iter().any(IpAddr::is_unspecified) {
+    if !wanted.bind.is_wildcard() {
         return None;
     }
 
-    // The port moves from the VIPs to all addresses, so each other address has to be free.
+    // The port may move to more addresses, and each of those has to be free.
+    let is_own = |ip: &IpAddr| {
+        let covers = |own: &IpAddr| own.is_unspecified() && (own.is_ipv6() || ip.is_ipv4());
+        in_use.contains(ip) || in_use.iter().any(covers)
+    };
     let is_link_local = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     let mut others = host::list_addresses();
-    others.retain(|ip| wanted.bind.includes(*ip) && !in_use.contains(ip) && !is_link_local(ip));
+    others.retain(|ip| wanted.bind.includes(*ip) && !is_own(ip) && !is_link_local(ip));
     find_listen_problem(&BalancerConfig { bind: BindAddress::Vips, ..wanted.clone() }, &others)
 }
 
@@ -100,31 +109,48 @@ fn has_listener(port: u16, uid: u32) -> bool {
 /// Warns of the backends that the node didn't have `before`, and that are down.
 pub(super) fn warn_of_new_dead_backends(before: &NodeStatus, config: &Config) {
     let Ok(after) = socket::query_node_status(&config.control_socket) else { return };
-    let mut tries = 0..MAX_TRIED_BACKENDS;
+    let warn = |backend: &BackendStatus, balancer: &str, why: &str| {
+        let text = format!("the new backend {backend} of {balancer} is down: {why}");
+        eprintln!("{}: warning: {}", config.file.display(), to_printable(&text));
+    };
 
+    let mut connects = Vec::new();
     for (running, balancer) in after.machine.balancers.iter().zip(&config.balancers) {
         let old = list_like(before, running).flat_map(|old| &old.backends);
         let known: HashSet<_> = old.map(|backend| (backend.address, &backend.host)).collect();
-        // A connect without a health check could take the place of a client.
+        // At a limited backend, a connect could take the place of a client.
         let is_limited = balancer.backends.iter().any(|backend| backend.max_connections.is_some());
-        let may_connect = balancer.health_checks.is_empty() && !balancer.udp && !is_limited;
+        let needs_connect = balancer.health_checks.is_empty() && !balancer.udp && !is_limited;
 
         for backend in &running.backends {
-            let why = match backend.address {
-                address if backend.weight == 0 || known.contains(&(address, &backend.host)) => None,
-                _ if backend.is_failing() => backend.why.clone(),
-                Some(address) if may_connect && tries.next().is_some() => {
-                    let error = TcpStream::connect_timeout(&address, CONNECT_TIMEOUT).err();
-                    error.map(|error| error.kind().to_string())
-                }
-                _ => None,
-            };
-            if let Some(why) = why {
-                let text = format!("the new backend {backend} of {} is down: {why}", running.name);
-                eprintln!("{}: warning: {}", config.file.display(), to_printable(&text));
+            if backend.weight == 0 || known.contains(&(backend.address, &backend.host)) {
+                continue;
+            }
+            if backend.is_failing() {
+                warn(backend, &running.name, backend.why.as_deref().unwrap_or_default());
+            } else if let Some(address) = backend.address
+                && needs_connect
+                && connects.len() < MAX_CONNECTS
+            {
+                connects.push((backend, &running.name, tcp::connect(address)));
             }
         }
     }
+
+    let deadline = now() + CONNECT_TIMEOUT;
+    for (backend, balancer, started) in connects {
+        if let Err(error) = started.and_then(|socket| finish_connect(&socket, deadline)) {
+            warn(backend, balancer, &describe_io_error(&error));
+        }
+    }
+}
+
+fn finish_connect(socket: &OwnedFd, deadline: Instant) -> io::Result<()> {
+    let timeout = PollTimeout::try_from(deadline - now()).unwrap_or(PollTimeout::ZERO);
+    if poll(&mut [PollFd::new(socket.as_fd(), PollFlags::POLLOUT)], timeout)? == 0 {
+        return Err(io::ErrorKind::TimedOut.into());
+    }
+    tcp::take_error(socket.as_fd()).map_or(Ok(()), Err)
 }
 
 /// Returns the load balancers in `status` that have this name or port.

@@ -183,7 +183,11 @@ fn adapt_advice(text: &str) -> String {
     if std::env::var_os("SUDO_USER").is_none() || is_on_path() {
         return text;
     }
-    text.replace("sudo kube-vip ", &format!("sudo {} ", own_command()))
+
+    // The commands may be for other nodes, which have the installed binary in the same place.
+    let command =
+        if install::is_binary_in_place() { install::BINARY.into() } else { own_command() };
+    text.replace("sudo kube-vip ", &format!("sudo {command} "))
 }
 
 /// Prints a message that may have commands.

@@ -10,6 +10,7 @@ use serde_json::Value;
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::path::Path;
 use std::process::Command;
 
 const MOVE: std::time::Duration = secs(60);
@@ -513,6 +514,8 @@ fn the_holder_of_the_lease_learns_of_another_installation_on_a_standby() {
     nodes[0].restart();
     wait_until("the Service gets the next", MOVE, || addresses(&cluster, "any") == "10.99.0.201");
     other.wait_for_log("now holding", MOVE);
+    let saved = Path::new("/var/lib/kube-vip/n2/other-vips");
+    wait_until("the worker has saved it", MOVE, || saved.exists());
 
     other.stop(Signal::SIGTERM);
     for node in &nodes {
@@ -523,7 +526,11 @@ fn the_holder_of_the_lease_learns_of_another_installation_on_a_standby() {
     nodes[1].wait_for_log("belongs to a machine, to the control plane", MOVE);
 
     cluster.kubectl_ok("-n kube-system annotate lease plndr-svcs-lock kube-vip.io/other-vips-");
-    wait_until("the Service has it", MOVE, || cluster.hosts[1].has(FIRST));
+    wait_until("the Service has it", MOVE, || {
+        // The node writes the file again until it has read the Lease.
+        let _ = std::fs::remove_file(saved);
+        cluster.hosts[1].has(FIRST)
+    });
 }
 
 #[test]

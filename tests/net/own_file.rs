@@ -134,6 +134,11 @@ fn a_restored_backup_is_the_newest_file() {
     lab::sh(&format!("cp -a {file}.good {file}"));
     let said = cluster.nodes[0].run_command(&["reload"]).stdout;
     assert!(said.contains("The newest is on n1,"), "{said}");
+
+    lab::wait_for_next_second();
+    lab::sh(&format!("chmod u+r {}", cluster.nodes[1].file().display()));
+    let said = cluster.nodes[1].run_command(&["reload"]).stdout;
+    assert!(said.contains("The newest is on n1,"), "chmod changes no text: {said}");
 }
 
 #[test]

@@ -472,21 +472,24 @@ fn a_reload_names_its_changes_and_the_new_backends_that_are_down() {
 
 #[test]
 #[needs(Namespaces)]
-fn a_vip_that_is_added_again_had_no_power_cut() {
+fn a_vip_that_is_removed_and_added_again_had_no_fault_and_no_power_cut() {
+    /// The keeper's report of a removal races with the rest of the reload.
+    const ROUNDS: usize = 8;
     let rig = Rig::start(&Lab::new(), |_, _, _| {});
-    for is_listed in [true, false, true] {
+    for is_listed in [true, false].repeat(ROUNDS).into_iter().chain([true]) {
         let added = is_listed.then_some(NEW_VIP);
         rig.write(|c, _, _| c.vips = [VIP4].iter().chain(&added).map(|v| v.to_string()).collect());
-        let events = rig.node.wait_status().history.len();
+        let arrivals = || rig.node.log().matches(&format!("{NEW_VIP}: ")).count();
+        let before = arrivals();
         rig.run_ok(&["reload"]);
 
         wait_until("the VIP follows", secs(30), || rig.node.host.has(NEW_VIP) == is_listed);
-        wait_until("its arrival is recorded", secs(30), || {
-            !is_listed || rig.node.wait_status().history.len() > events
-        });
+        wait_until("its arrival is recorded", secs(30), || !is_listed || arrivals() > before);
     }
     let (_, text) = rig.node.status_text();
     assert!(!text.contains("power cut"), "{text}");
+    let log = rig.node.log();
+    assert_eq!(log.matches(&format!("releasing {NEW_VIP}")).count(), ROUNDS, "{log}");
 }
 
 #[test]

@@ -51,7 +51,7 @@ use units::UnitChanges;
 pub(super) const UNIT_USER: &str = "kube-vip";
 const SYSUSERS: &str = include_str!("../../../configs/sysusers.conf");
 /// Where the units expect the binary.
-const BINARY: &str = "/usr/local/bin/kube-vip";
+pub(super) const BINARY: &str = "/usr/local/bin/kube-vip";
 const THIS_BINARY: &str = "/proc/self/exe";
 pub(super) const CONFIG_DIRECTORY: &str = "/etc/kube-vip";
 /// The configuration before the last one that `install` or `join` has brought.
@@ -237,7 +237,7 @@ fn stage_program(units: &UnitChanges) -> Result<Vec<StagedFile>, OsError> {
 /// Returns true if [`BINARY`] is a copy of this binary.
 ///
 /// A copy that belongs to a user doesn't count, because root may run it.
-fn is_binary_in_place() -> bool {
+pub(super) fn is_binary_in_place() -> bool {
     let Ok(meta) = fs::symlink_metadata(BINARY) else { return false };
     meta.uid() == 0 && meta.mode() & 0o7777 == 0o755 && is_this_binary(BINARY)
 }

@@ -1,7 +1,7 @@
 //! Finds out whether an installation or a reload has left this node unable to serve.
 
 use super::wait::POLL_INTERVAL;
-use crate::cli::additions::{CONNECT_TIMEOUT, MAX_TRIED_BACKENDS, list_like};
+use crate::cli::additions::{CONNECT_TIMEOUT, list_like};
 use crate::cli::print;
 use kube_vip_common::encoding;
 use kube_vip_config::{BalancerConfig, Config, text_fingerprint};
@@ -20,6 +20,8 @@ use std::time::Duration;
 const CHECKS_TIMEOUT: Duration = Duration::from_mins(2);
 /// A new fault only counts if it lasts this long. A service may start together with kube-vip.
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
+/// Limits the wait for a load balancer whose backends don't answer at all.
+const MAX_TRIED_BACKENDS: usize = 8;
 
 /// Waits until each health check of the running node has passed once, or has failed for good.
 pub(super) fn wait_for_checks(config: &Config) {

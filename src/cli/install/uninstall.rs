@@ -16,7 +16,6 @@ use kube_vip_config::{Config, RUNTIME_DIR, STATE_ROOT};
 use kube_vip_keeper as keeper;
 use kube_vip_sys::capabilities::find_user;
 use kube_vip_sys::file::create_parent;
-use kube_vip_sys::writers::quote_path;
 use nix::unistd::Group;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -154,7 +153,7 @@ fn purge(config: Option<&Config>) -> Result<(), Failure> {
 
     let others: Vec<PathBuf> = list_directory(CONFIG_DIRECTORY).collect();
     for path in &others {
-        print(&format!("Kept {}, which kube-vip hasn't written.", quote_path(path)));
+        print(&format!("Kept {}. If you don't need it, remove it.", path.display()));
     }
     if others.is_empty() {
         remove(CONFIG_DIRECTORY)?;

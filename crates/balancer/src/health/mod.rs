@@ -27,7 +27,7 @@ pub use checker::{
     CheckSubject, CheckedBackendId, FindingCallback, HealthChecker, HealthFinding, RequestedCheck,
 };
 pub use client::{ClientPort, visit_balancer};
-pub(crate) use probe::describe_io_error;
+pub use probe::describe_io_error;
 pub use protocol::judge_response;
 pub(crate) use protocol::{DNS_HEADER_BYTES, DNS_RESPONSE_FLAG};
 pub(crate) use slots::count_check_slots;

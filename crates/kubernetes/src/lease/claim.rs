@@ -127,11 +127,13 @@ struct SeenLease {
     wait: Duration,
     /// The sum of the pauses between reads that found the record unchanged.
     waited: Duration,
+    /// The read before has found an older version, so the writer was alive in between.
+    is_renewal: bool,
 }
 
 impl SeenLease {
     fn new(version: LeaseVersion, record: LeaseRecord, seen_at: Instant, wait: Duration) -> Self {
-        Self { version, record, seen_at, wait, waited: Duration::ZERO }
+        Self { version, record, seen_at, wait, waited: Duration::ZERO, is_renewal: false }
     }
 }
 
@@ -301,11 +303,11 @@ impl LeaseClaim {
         seen.waited >= seen.wait + extra_delay
     }
 
-    /// Returns true if the holder's record lacks VIPs of this machine. Only a record that has just
-    /// changed is replaced, so that this neither endangers a hold nor delays a failover.
+    /// Returns true if the holder's record lacks VIPs of this machine. Only a renewal that has just
+    /// happened is replaced, so that this neither endangers a hold nor delays a failover.
     fn should_note_other_vips(&self, now: Instant, seen: &SeenLease) -> bool {
         let Some(record) = self.record_of_other_holder() else { return false };
-        let is_fresh = seen.waited.is_zero();
+        let is_fresh = seen.is_renewal && seen.waited.is_zero();
         is_fresh && now >= self.note_at && !self.other_vips.is_subset(&record.other_vips)
     }
 
@@ -494,7 +496,9 @@ impl LeaseClaim {
                 None
             };
         }
-        self.seen = Some(SeenLease::new(version, record, now, wait));
+        let is_newer = self.seen.as_ref().is_some_and(|seen| seen.version.number < version.number);
+        let is_renewal = is_newer && self.has_contact(now);
+        self.seen = Some(SeenLease { is_renewal, ..SeenLease::new(version, record, now, wait) });
     }
 
     fn is_named_in(&self, record: &LeaseRecord) -> bool {

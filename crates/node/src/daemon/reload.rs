@@ -103,7 +103,7 @@ impl Daemon {
         let command = Reload { fingerprint: checked_fingerprint };
         let limit = socket::command_timeout(&command, running.lease);
         let read = runtime::timeout(limit, self.read_file(checked_fingerprint)).await;
-        let LoadedFile { runnable, changed_at } =
+        let LoadedFile { runnable, mut changed_at } =
             read.map_err(|_| ReloadError::TimedOut(running.file.clone(), limit))??;
         let Runnable { config: new, secrets, warnings } = runnable;
 
@@ -120,6 +120,15 @@ impl Daemon {
                 changes += ", ";
             }
             changes += "the secret";
+        }
+
+        // `chmod` or `chgrp` gives a file a new ctime, but doesn't make what it says newer.
+        let known = self.node.files_changed_at.get();
+        if new.text == running.text {
+            changed_at.file = known.file.or(changed_at.file);
+        }
+        if !has_new_secrets {
+            changed_at.secrets = known.secrets.or(changed_at.secrets);
         }
 
         let details = diff::describe_changes(&running, &new);
@@ -220,17 +229,18 @@ impl Daemon {
     async fn apply_config(&self, new: Config, inventory: Inventory) -> Result<(), ReloadError> {
         check_page_port(&self.config(), &new)?;
 
-        let ask_keeper = async {
-            if !self.node.concerns_keeper(&new, &inventory) {
-                return Ok(());
+        let for_balancer = (&new).into();
+        let switch_keeper_and_node = async {
+            if self.node.concerns_keeper(&new, &inventory) {
+                let fingerprint = text_fingerprint(&new.text);
+                self.node.reload_keeper(ToKeeper::Reload { fingerprint }).await?;
             }
-            let fingerprint = text_fingerprint(&new.text);
-            self.node.reload_keeper(ToKeeper::Reload { fingerprint }).await
+            // No await may come before this. The keeper is about to report the VIPs that the file has
+            // dropped as removed, which the old configuration would take for a fault.
+            self.node.configure(Rc::new(new), inventory);
+            Ok(())
         };
-        self.balancer.apply_config((&new).into(), ask_keeper).await?;
-
-        self.node.configure(Rc::new(new), inventory);
-        Ok(())
+        self.balancer.apply_config(for_balancer, switch_keeper_and_node).await
     }
 }
 

@@ -58,11 +58,12 @@ impl Kubernetes {
         }
     }
 
-    /// Adds the VIPs to the file that any node sees now. Those that are only remembered aren't passed on,
-    /// or they could never be freed.
+    /// Adds the VIPs to the file that any node sees now, or that the Lease has. Those that are only
+    /// remembered aren't passed on, or they could never be freed.
     async fn save_other_vips(&self, node: &Context) {
         let mut seen = self.other_vips_here.borrow().clone();
         seen.extend(node.core().peer_facts.values().flat_map(|facts| &facts.other_vips));
+        seen.extend(self.leases.other_vips(self.services_source));
 
         let path = node.config().state_dir.join(FILE_NAME);
         if let Ok(saved) = runtime::run_blocking(move || merge_with_file(seen, &path)).await {
