@@ -345,9 +345,9 @@ install_refused() {
     ok 'the old file can be moved back, and an unreadable one gets advice that works'
 
     # A VIP that another kube-vip has locked is refused by the keeper alone.
-    write refuse1 /etc/other.yaml $'nodes: [two]\nvip: 192.168.0.101'
+    write refuse1 /etc/other.yaml $'nodes: [two]\nvip: 192.168.0.101\nuser: kube-vip'
     on refuse1 systemd-run --quiet --unit other /usr/local/bin/kube-vip start -c /etc/other.yaml
-    wait_for 'the other one runs' 20 on refuse1 kube-vip status --holder -c /etc/other.yaml &>/dev/null
+    wait_for 'the other one runs' 20 on refuse1 sh -c 'ip address | grep -qF 192.168.0.101/'
     write refuse1 /tmp/bad.yaml $'nodes: [one]\n'"vip: [$vip, 192.168.0.101]"
     pid=$(keeper refuse1)
     ! on refuse1 kube-vip install -c /tmp/bad.yaml &>"$box_home/typed.refuse1" && is refuse1 MainPID "$pid" || fail 'install has forced a refused change'
