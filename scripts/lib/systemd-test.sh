@@ -335,8 +335,18 @@ forwarded() {
     fi
     wait_for 'the load balancer answers' 10 curl -sf -o /dev/null "http://$vip/"
     curl -sf -m 60 "http://$vip/file" | cmp - "$box_home/web/file" || fail 'the load balancer changed the data'
-    edit '/^loadBalancers: /d'
     ok 'forwarded 64 MiB under the filter'
+
+    ip address add 192.168.0.71/24 dev br0
+    python3 -m http.server --bind 192.168.0.71 --directory "$box_home/web" 8080 &>/dev/null &
+    wait_for 'the second backend listens' 60 curl -sf -o /dev/null http://192.168.0.71:8080/
+    edit 's/192.168.0.1:8080/&, 192.168.0.71:8080/'
+    with_sudo pi1 'kube-vip cordon --backend 192.168.0.71'
+    status_says pi2 cordoned || fail "status doesn't show the cordon"
+    with_sudo pi2 'kube-vip uncordon --backend 192.168.0.71'
+    edit '/^loadBalancers: /d'
+    ip address del 192.168.0.71/24 dev br0
+    ok 'a backend was cordoned and uncordoned'
 }
 
 replaced() {

@@ -15,13 +15,12 @@ use kube_vip_control::protocol::{Reloaded, Reply};
 use kube_vip_control::socket;
 use kube_vip_keeper::ToKeeper;
 use kube_vip_preflight::{self as preflight, Runnable, Running};
-use kube_vip_status::{ChangeTimes, Problem};
+use kube_vip_status::ChangeTimes;
 use kube_vip_sys::programs::launcher;
 use kube_vip_sys::writers::quote_path;
 use kube_vip_sys::{reactor, runtime};
 use log::{error, info, warn};
 use nix::unistd::{Group, getegid};
-use smol::lock::MutexGuardArc;
 use std::fs::File;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -29,8 +28,6 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// How long `status` waits for the file.
-const STATUS_READ_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a reload waits for the end of an earlier read of the file.
 const EARLIER_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a reload waits for the peers after a change of the secrets.
@@ -69,7 +66,9 @@ impl Daemon {
         let running = Config::clone(&self.config());
         let has_secret = !self.node.inventory().secrets.is_empty();
 
-        let lock = runtime::timeout(EARLIER_READ_TIMEOUT, self.lock_reading()).await;
+        // A reading thread keeps the lock until it is done, so that a disk that hangs costs only one.
+        let locking = reactor::relay(self.read_lock.lock_arc());
+        let lock = runtime::timeout(EARLIER_READ_TIMEOUT, locking).await;
         let lock = lock.map_err(|_| ReloadError::StillReading(running.file.clone()))?;
         let loading = runtime::run_in_thread(move || {
             let _lock = lock;
@@ -82,12 +81,6 @@ impl Daemon {
             return Err(ReloadError::OtherText(config.file.clone()));
         }
         Ok(loaded)
-    }
-
-    /// Waits until no thread reads the file. A reading thread keeps the lock until it is done, so
-    /// that a disk that hangs costs only one thread.
-    async fn lock_reading(&self) -> MutexGuardArc<()> {
-        reactor::relay(self.read_lock.lock_arc()).await
     }
 
     /// Reads, checks and applies this node's configuration file. Returns a message that says what
@@ -135,6 +128,7 @@ impl Daemon {
         self.apply_config(new, inventory).await.map_err(|error| in_file(&running, error))?;
         self.node.files_changed_at.set(changed_at);
         self.node.is_file_blamed.set(false);
+        self.node.own_files.forget();
         self.forbid_old_programs();
         for warning in &warnings {
             warn!("{warning}");
@@ -204,27 +198,6 @@ impl Daemon {
         Ok(())
     }
 
-    /// For `status`: returns a problem if the file has changes that this node doesn't run with.
-    pub(super) async fn find_unapplied_edit(&self) -> Option<Problem> {
-        let running = self.config();
-        // Report nothing if the file can't be read, or not in time.
-        let text = runtime::timeout(STATUS_READ_TIMEOUT, self.read_text()).await.ok()??;
-        if lines_with_settings(&text).eq(lines_with_settings(&running.text)) {
-            return None;
-        }
-        Some(Problem::UnappliedFile(running.file.display().to_string()))
-    }
-
-    async fn read_text(&self) -> Option<String> {
-        let file = self.config().file.clone();
-        let lock = self.lock_reading().await;
-        let reading = runtime::run_in_thread(move || {
-            let _lock = lock;
-            std::fs::read_to_string(file).ok()
-        });
-        reading.await.ok()?
-    }
-
     /// Does all that can fail: opens the new ports, and asks the keeper. Only then does anything change.
     async fn apply_config(&self, new: Config, inventory: Inventory) -> Result<(), ReloadError> {
         check_page_port(&self.config(), &new)?;
@@ -247,11 +220,6 @@ impl Daemon {
 /// Adds the name of the file to an error.
 fn in_file(config: &Config, error: ReloadError) -> ReloadError {
     ReloadError::InFile(config.source(), Box::new(error))
-}
-
-/// Returns the lines that are neither blank nor a comment.
-fn lines_with_settings(text: &str) -> impl Iterator<Item = &str> {
-    text.lines().filter(|line| !line.trim().is_empty() && !line.trim().starts_with('#'))
 }
 
 /// Reads and checks the file and the secrets. Blocks.

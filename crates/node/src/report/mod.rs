@@ -4,7 +4,7 @@
 
 pub(crate) mod facts; // what this node says about itself
 pub(crate) mod log_lines; // the log lines about VIPs
-pub(crate) mod own_files; // files that would fail a hook or the next start
+pub(crate) mod own_files; // what is wrong with this node's files
 pub(crate) mod peers; // counters, and what the others say
 
 use crate::Node;

@@ -51,7 +51,7 @@ pub(super) fn last_facts(node: &Node) -> Reports {
 }
 
 pub(crate) async fn own_report(node: &Node) -> NodeReport {
-    let file_problems = own_files::find_problems(node).await;
+    let file_problems = own_files::find_problems_for_peer(node).await;
     build_report(node, read_balancers(node).await, &file_problems)
 }
 
