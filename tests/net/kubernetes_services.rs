@@ -487,7 +487,9 @@ fn no_service_gets_the_vip_of_another_installation_until_it_is_freed() {
     // Only the worker returns, which has never seen the other installation.
     other.stop(Signal::SIGTERM);
     for node in &nodes {
-        node.stop(Signal::SIGTERM);
+        // The only voter first passes its vote on, which may take three leases.
+        node.signal(Signal::SIGTERM);
+        node.wait_exit(MOVE);
     }
     nodes[1].restart();
     cluster.create(&service("picky", "default", &format!("loadBalancerIP: {FIRST},"), 80));
