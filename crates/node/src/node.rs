@@ -42,6 +42,8 @@ pub struct Node {
     pub(crate) outages: RefCell<Outages>,
     /// What the peers were last told.
     pub(crate) published: RefCell<Option<Arc<NodeFacts>>>,
+    /// A task waits for [`Self::keeper_reloaded`].
+    pub(crate) is_reloading_keeper: Cell<bool>,
     /// The keeper's reply after it has read the configuration file again.
     pub(crate) keeper_reloaded: Cell<Option<Result<(), KeeperReloadError>>>,
     /// Held while the longest lease is written, so that an older value never replaces a newer one.

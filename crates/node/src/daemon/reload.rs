@@ -208,8 +208,7 @@ impl Daemon {
                 let fingerprint = text_fingerprint(&new.text);
                 self.node.reload_keeper(ToKeeper::Reload { fingerprint }).await?;
             }
-            // No await may come before this. The keeper is about to report the VIPs that the file has
-            // dropped as removed, which the old configuration would take for a fault.
+            // No await may come before this: the keeper's reports of dropped VIPs only wait that long.
             self.node.configure(Rc::new(new), inventory);
             Ok(())
         };

@@ -24,7 +24,9 @@ use kube_vip_common::log_once::LogOnce;
 use kube_vip_config::{Config, SECRET_MARKER, STATE_FILES};
 use kube_vip_holds::Members;
 use kube_vip_keeper::frames::MacAddress;
-use kube_vip_keeper::{FromKeeper, HoldSource, KeeperReport, MAX_VIPS_PER_NODE, ToKeeper};
+use kube_vip_keeper::{
+    FromKeeper, HoldSource, KeeperReport, MAX_VIPS_PER_NODE, RemovalReason, ToKeeper,
+};
 use kube_vip_status::history::Silence;
 use kube_vip_status::{Obstacle, Problem};
 use kube_vip_sys::runtime::{self, now};
@@ -123,6 +125,7 @@ impl Node {
             hold_deadlines: Default::default(),
             outages: RefCell::default(),
             published: RefCell::default(),
+            is_reloading_keeper: Cell::new(false),
             keeper_reloaded: Cell::new(None),
             lease_file_lock: Mutex::new(()),
             end: Cell::new(None),
@@ -210,7 +213,12 @@ impl Node {
         }
 
         self.send_to_keeper(request);
-        Ok(self.wait_for(|| self.keeper_reloaded.take()).await?)
+        self.is_reloading_keeper.set(true);
+        let reply = self.wait_for(|| self.keeper_reloaded.take()).await;
+
+        self.is_reloading_keeper.set(false);
+        self.notify_change();
+        Ok(reply?)
     }
 
     /// Switches to a new configuration and inventory. The caller must have reloaded the keeper
@@ -503,16 +511,33 @@ impl Node {
         self.replace_problem(old.as_ref(), new);
     }
 
+    /// Returns true if the keeper has removed a VIP of the file for a reload that this node hasn't
+    /// applied yet. The running configuration would take that for a fault.
+    fn is_ahead_of_reload(&self, vip: IpAddr, report: &KeeperReport) -> bool {
+        self.is_reloading_keeper.get()
+            && matches!(report, KeeperReport::Removed { why: RemovalReason::NotConfigured, .. })
+            && self.config().vips.iter().any(|listed| listed.address == vip)
+    }
+
+    fn on_vip_report(&self, vip: IpAddr, report: KeeperReport) {
+        if matches!(report, KeeperReport::Removed { .. }) {
+            self.clients.on_vip_removed();
+        }
+        self.handle_vip(vip, VipInput::Keeper(report));
+    }
+
     /// Handles one message from the keeper. `claim_log` limits how often a machine that claims this
     /// node's address is logged.
     fn on_keeper_message(self: &Rc<Self>, message: FromKeeper, claim_log: &LogOnce<MacAddress>) {
         match message {
-            FromKeeper::Vip(vip, report) => {
-                if matches!(report, KeeperReport::Removed { .. }) {
-                    self.clients.on_vip_removed();
-                }
-                self.handle_vip(vip, VipInput::Keeper(report));
+            FromKeeper::Vip(vip, report) if self.is_ahead_of_reload(vip, &report) => {
+                let node = self.clone();
+                runtime::spawn(async move {
+                    node.wait_until(|| !node.is_reloading_keeper.get()).await;
+                    node.on_vip_report(vip, report);
+                });
             }
+            FromKeeper::Vip(vip, report) => self.on_vip_report(vip, report),
             FromKeeper::NodeAddressConflict { mac } => {
                 if claim_log.should_log(now(), mac) {
                     log_lines::log_duplicate(mac, self.inventory().local.address.ip());
