@@ -97,12 +97,14 @@ fn find_page_problem(config: &Config, status: &NodeStatus) -> Option<String> {
 
 /// Returns true if a process of the user `uid` listens on this TCP port.
 fn has_listener(port: u16, uid: u32) -> bool {
-    let (port, uid) = (format!(":{port:04X}"), uid.to_string());
+    let hex_port = format!(":{port:04X}");
+    let wanted_owner = uid.to_string();
     let tables = ["net/tcp", "net/tcp6"].map(|name| host::read_proc(name).unwrap_or_default());
 
     tables.iter().flat_map(|table| table.lines()).any(|line| {
         let columns: Vec<&str> = line.split_whitespace().collect();
-        matches!(columns[..], [_, local, _, LISTENING, _, _, _, owner, ..] if local.ends_with(&port) && owner == uid)
+        let [_, local, _, state, _, _, _, owner, ..] = columns[..] else { return false };
+        state == LISTENING && local.ends_with(&hex_port) && owner == wanted_owner
     })
 }
 

@@ -91,7 +91,8 @@ fn has_rebound_port(old: &Config, new: &Config) -> bool {
 
 /// Returns a line for each VIP, node, load balancer and backend that was added, removed or changed.
 pub fn describe_changes(old: &Config, new: &Config) -> Vec<String> {
-    let (before, after) = (list_parts(old), list_parts(new));
+    let before = list_parts(old);
+    let after = list_parts(new);
 
     let mut lines = Vec::new();
     for (part, keys) in &after {

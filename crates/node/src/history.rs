@@ -144,7 +144,8 @@ impl SharedHistory {
         let Some(PreviousHolder { node: from, reason, left_at, proven_at }) = hold.previous.clone()
         else {
             let was_retired = self.retired_vips.borrow().contains(&vip);
-            return Arrival { from: last_holder.filter(|_| !was_retired), ..Arrival::default() };
+            let from = if was_retired { None } else { last_holder };
+            return Arrival { from, ..Arrival::default() };
         };
 
         // While this node was frozen or cut off, its voter may have missed a whole hold.

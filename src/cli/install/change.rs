@@ -51,9 +51,12 @@ impl<'a> ConfigChange<'a> {
         };
 
         let keeps_copy = self.last_good.is_some() && Path::new(OLD_CONFIG_PATH).exists();
-        let copy = self.old_text.iter().filter(|_| !keeps_copy);
-        let copy = copy.map(|text| write(OLD_CONFIG_PATH, text));
-        copy.chain([write(DEFAULT_CONFIG_PATH, new_text)]).collect()
+        let mut staged = Vec::new();
+        if !keeps_copy && let Some(old_text) = &self.old_text {
+            staged.push(write(OLD_CONFIG_PATH, old_text)?);
+        }
+        staged.push(write(DEFAULT_CONFIG_PATH, new_text)?);
+        Ok(staged)
     }
 
     pub(super) fn replaces_file(&self) -> bool {
